@@ -180,6 +180,14 @@ groups:
           summary: "A namespace or tenant has used {{ $value | humanizePercentage }} of its quota in {{ $labels.region }}"
           runbook_url: docs/operations/alerts.md#atollquotanearlyused
 
+      - alert: AtollPurgeBlocked
+        expr: max by (region, peer) (atoll_purge_blocked) > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.region }} cannot purge deleted data because of {{ $labels.peer }}"
+          runbook_url: docs/operations/alerts.md#atollpurgeblocked
+
       - alert: AtollDataDiverged
         expr: atoll_link_digest_mismatches > 0
         for: 1m

@@ -229,3 +229,20 @@ tests:
               summary: Worker raft/tick on us-east-1 crashed and was restarted
               runbook_url: docs/operations/alerts.md#atollworkerrestarted
       - {eval_time: 12m, alertname: AtollWorkerRestarted, exp_alerts: []}
+
+  - name: purging is blocked
+    interval: 1m
+    input_series:
+      - series: atoll_purge_blocked{region="us-east", node="us-east-1", peer="eu-west"}
+        values: "1x90"
+      - series: atoll_purge_blocked{region="us-east", node="us-east-1", peer="ap-south"}
+        values: "0x90"
+    alert_rule_test:
+      - {eval_time: 30m, alertname: AtollPurgeBlocked, exp_alerts: []}
+      - eval_time: 61m
+        alertname: AtollPurgeBlocked
+        exp_alerts:
+          - exp_labels: {severity: ticket, region: us-east, peer: eu-west}
+            exp_annotations:
+              summary: us-east cannot purge deleted data because of eu-west
+              runbook_url: docs/operations/alerts.md#atollpurgeblocked

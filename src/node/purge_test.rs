@@ -210,7 +210,7 @@ async fn expired_values_release_the_quota_while_purging_is_blocked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn backlog_of_several_batches_is_purged_in_one_round_and_spares_live_values() {
+async fn one_round_purges_several_batches_on_a_full_disk_and_spares_live_values() {
     let node = TestCluster::single_node().partitions(1).start_isolated().await;
     node.request_ok(&format!("PUT {}?ttl_seconds=1", path("renewed")), "old")
         .await;
@@ -219,6 +219,7 @@ async fn backlog_of_several_batches_is_purged_in_one_round_and_spares_live_value
         node.request_ok(&format!("PUT {}?ttl_seconds=1", path(&number.to_string())), "v")
             .await;
     }
+    node.disk.store.set_full(true);
     sleep(Duration::from_secs(6)).await;
     assert_eq!(stored_keys(&node), ["renewed"]);
     assert_eq!(keys_in(&node, Family::Names, &[], &[u8::MAX]).len(), 1);

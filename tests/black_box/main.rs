@@ -46,6 +46,7 @@ mod permissions;
 mod placement;
 mod preconditions;
 mod proxies;
+mod purging;
 mod quotas;
 mod relays;
 mod restarts;

@@ -306,9 +306,20 @@ impl Cluster {
     }
 
     /// Waits until all nodes have the same commits, asserts that their data is equal, and returns
-    /// the digest.
+    /// the digest. Also waits for pending purges, which would change the digest.
     pub(crate) async fn converged(&self) -> Value {
         let all: Vec<_> = (0..self.nodes.len()).collect();
+        self.converged_among(&all).await;
+        for node in self.nodes.iter().flat_map(|node| node.all()) {
+            wait_until("purging is complete or blocked", async || {
+                let purge = node.status_one().await["purge"].clone();
+                check(
+                    purge["waiting_rows"] == 0 || purge["blocked_by"][0].is_string(),
+                    purge,
+                )
+            })
+            .await;
+        }
         self.converged_among(&all).await
     }
 

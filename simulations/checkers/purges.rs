@@ -1,7 +1,7 @@
 //! (d) Safe purges. A purge removes only tombstones and expiring values of its own row. It causally
 //! follows every change in the partition that had not observed a removed version, so no such change
-//! can arrive later. No version is removed by two causally ordered purges, which would mean that the
-//! first purge had no effect in some region.
+//! can arrive later. No version is removed by two causally ordered purges, which would mean that
+//! the first purge had no effect in some region.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,6 @@
 //! Trims the conflict log. Entries are deleted at the end of their retention period. A namespace or
-//! tenant with a byte quota keeps only its newest entries, up to a size limit derived from that quota.
+//! tenant with a byte quota keeps only its newest entries, up to a size limit derived from that
+//! quota.
 //!
 //! When the whole log has too many entries, the oldest entries of the tenants or namespaces with
 //! the highest counts are evicted. One tenant therefore cannot push out the entries of another

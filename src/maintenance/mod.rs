@@ -1,7 +1,7 @@
 //! Periodic background work: truncating the partition logs and the conflict log (`retention`),
-//! purging tombstones and expired values (`purge`), reclaiming disk space (`reclaim`), scrubbing rows
-//! and comparing replicas (`scrubber`, `verify`, `compare`), and monitoring the region's health
-//! ([`watch`]).
+//! purging tombstones and expired values (`purge`), reclaiming disk space (`reclaim`), scrubbing
+//! rows and comparing replicas (`scrubber`, `verify`, `compare`), and monitoring the region's
+//! health ([`watch`]).
 //!
 //! No request waits for this work. It must not modify rows directly: all changes go through the
 //! partitions.

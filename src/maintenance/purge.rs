@@ -1,8 +1,8 @@
 //! Purges tombstones and expired values (decision 0068).
 //!
-//! In each round, a partition's leader computes the stable changes, reads the rows that are due from
-//! the purge index, and commits purges in batches. The partitions are divided among the reachable
-//! regions, so that each row is normally purged once. Duplicate purges are harmless.
+//! In each round, a partition's leader computes the stable changes, reads the rows that are due
+//! from the purge index, and commits purges in batches. The partitions are divided among the
+//! reachable regions, so that each row is normally purged once. Duplicate purges are harmless.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -40,7 +40,8 @@ async fn purge_status(node: &ClusterNode) -> Value {
     node.request_ok("GET /v1/cluster/status", "").await.json()["purge"].clone()
 }
 
-/// Waits until the nodes store exactly the rows with the given keys, and have nothing left to purge.
+/// Waits until the nodes store exactly the rows with the given keys, and have nothing left to
+/// purge.
 async fn wait_until_purged(nodes: &[ClusterNode], live: &[&str]) {
     let idle = json!({ "waiting_rows": 0, "waiting_bytes": 0, "blocked_by": [] });
     for node in nodes {

@@ -1,6 +1,6 @@
 //! Partition maintenance: resync from other regions, repair, log truncation, and purging of rows
-//! and idempotency records. Each operation is a normal replicated entry, except for repairs that are
-//! local to this node.
+//! and idempotency records. Each operation is a normal replicated entry, except for repairs that
+//! are local to this node.
 
 use std::collections::VecDeque;
 use std::fmt::Display;

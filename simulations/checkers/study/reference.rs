@@ -116,7 +116,8 @@ pub(crate) fn final_state(journal: &Journal<'_>, row: RowNumber) -> RowState {
     if let Some(winner) = live.first().copied() {
         live.retain(|number| *number == winner || !is_lww(journal, *number));
     }
-    // Purges apply last, because a purged winner must not bring back the versions that it overruled.
+    // Purges apply last, because a purged winner must not bring back the versions that it
+    // overruled.
     live.retain(|number| !is_purged(journal, *number));
     RowState::Live(live)
 }

@@ -70,8 +70,8 @@ impl Row {
     /// Returns the events after which the row needs a purge: its earliest expiration, and the
     /// stability of each tombstone.
     ///
-    /// System records are never purged. They are few, and the tombstone of an access key is the
-    /// evidence of its revocation.
+    /// System records are never purged. Settings and access keys are not deleted in normal
+    /// operation, and the catalogs must be able to detect a deleted record.
     #[must_use]
     pub fn purge_triggers(&self, id: &RowId) -> Vec<PurgeTrigger> {
         if id.record.namespace.is_system() {

@@ -1,5 +1,6 @@
-//! Keys of the purge index in the `meta` family: (tag, partition, trigger, row key). Expiring values
-//! sort by time and tombstones by dot, so the rows that are due form a few contiguous ranges.
+//! Keys of the purge index in the `meta` family: (tag, partition, trigger, row key). Expiring
+//! values sort by time and tombstones by dot, so the rows that are due form a few contiguous
+//! ranges.
 
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;

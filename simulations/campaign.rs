@@ -10,6 +10,7 @@ use atoll::model::mutation::Mutation;
 use parking_lot::Mutex;
 
 use crate::evidence::Violation;
+use crate::lost_quorum;
 use crate::mix::Mix;
 use crate::rollback;
 use crate::run::{Report, run};
@@ -143,6 +144,8 @@ pub enum Campaign {
     Rollbacks,
     /// Faults during the splits and snapshots of Raft groups.
     Splits,
+    /// Recovery from the permanent loss of a quorum.
+    LostQuorums,
 }
 
 impl Campaign {
@@ -152,6 +155,7 @@ impl Campaign {
             Self::Faults { nodes } => splits::with_aimed_fault(fault_mix(seed, nodes).with_activity_panics()),
             Self::Rollbacks => rollback::mix(seed),
             Self::Splits => splits::mix(seed),
+            Self::LostQuorums => lost_quorum::mix(seed),
         }
     }
 
@@ -162,6 +166,7 @@ impl Campaign {
             Self::Faults { .. } => (&REQUIRED_MULTI_NODE, FULL_COVERAGE_SEEDS_MULTI_NODE),
             Self::Rollbacks => (&rollback::REQUIRED, rollback::SEEDS_THAT_REACH_ALL),
             Self::Splits => (&splits::REQUIRED, 3 * splits::CYCLE),
+            Self::LostQuorums => (&lost_quorum::REQUIRED, lost_quorum::SEEDS_THAT_REACH_ALL),
         }
     }
 }
@@ -362,6 +367,7 @@ pub fn show_failure(report: &Report) {
     }
     let nodes = match report.nodes {
         _ if report.is_split_campaign => " --splits".to_owned(),
+        _ if report.is_quorum_lost => " --lost-quorums".to_owned(),
         _ if report.is_rollback => " --rollbacks".to_owned(),
         1 => String::new(),
         nodes => format!(" --nodes {nodes}"),

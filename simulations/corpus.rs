@@ -8,6 +8,7 @@ use atoll::model::mutation::Mutation;
 use strum::IntoEnumIterator as _;
 
 use crate::campaign::{on_all_cores, run_and_trace_failure, show_failure};
+use crate::lost_quorum;
 use crate::mix::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, Mix};
 use crate::rollback;
 use crate::run::run;
@@ -66,6 +67,9 @@ const ELUSIVE: [Mutation; 2] = [Mutation::IgnoreVoterFloors, Mutation::IgnoreOld
 pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
     if ROLLBACK_MUTATIONS.contains(&bug) {
         return rollback::mix(seed);
+    }
+    if bug == Mutation::RebuildCommitsWholeLog {
+        return lost_quorum::mix(seed);
     }
     if let Some(case) = split_case(bug) {
         return case.mix(seed.saturating_sub(1));

@@ -25,6 +25,7 @@ mod flags;
 mod groups;
 mod health;
 mod local_replicas;
+mod lost_quorum;
 mod members;
 mod mix;
 mod nodes;
@@ -72,6 +73,9 @@ struct Arguments {
     /// Grow a region, and inject faults into the splits and snapshots of its Raft groups.
     #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "mutations", "scenarios", "bug"])]
     splits: bool,
+    /// Destroy the majority of a Raft group, and recover the region.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "mutations", "scenarios", "scenario", "bug"])]
+    lost_quorums: bool,
     /// Run each seed twice to check determinism.
     #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations", "scenarios"])]
     twice: bool,
@@ -112,6 +116,7 @@ fn main() -> ExitCode {
     let nodes = arguments.nodes;
     let campaign = match arguments.rollbacks {
         true => Campaign::Rollbacks,
+        false if arguments.lost_quorums => Campaign::LostQuorums,
         false if arguments.splits => Campaign::Splits,
         false => Campaign::Faults { nodes },
     };

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use crate::chaos::{CRASH_STEPS_MAX, Chaos};
 use crate::dice::Dice;
 use crate::evidence::{Evidence, Moment, Settled, Violation};
+use crate::lost_quorum::Disaster;
 use crate::mix::{DEFAULT_REPLICAS, Faults, Mix};
 use crate::nodes::NodeOperator;
 use crate::run::RESPONSE_TIMEOUT;
@@ -67,6 +68,8 @@ pub struct Rollback {
     is_clock_restored: bool,
     /// How many times the same snapshots are restored.
     restores: u64,
+    /// Nodes are [destroyed](crate::lost_quorum) instead of restored, and the other fields are unused.
+    pub is_quorum_lost: bool,
 }
 
 /// Returns the run for a seed. Every 14 consecutive seeds cover each shape with peers reachable and
@@ -105,6 +108,7 @@ pub fn mix(seed: u64) -> Mix {
         is_snapshot_offline: dice.percent(40),
         is_clock_restored: restored as u64 == nodes && dice.percent(20),
         restores: *dice.pick(&[1, 1, 1, 2]),
+        is_quorum_lost: false,
     });
     mix
 }
@@ -169,7 +173,7 @@ async fn write_registers(
     }
 }
 
-fn run_for(world: &mut World, duration: Duration) {
+pub fn run_for(world: &mut World, duration: Duration) {
     let until = world.now() + duration;
     while world.now() < until {
         world.step();
@@ -207,6 +211,12 @@ impl Rollback {
         is_snapshot_offline: false,
         is_clock_restored: false,
         restores: 1,
+        is_quorum_lost: false,
+    };
+
+    pub const LOST_QUORUM: Self = Self {
+        is_quorum_lost: true,
+        ..Self::ACROSS_SPLIT
     };
 
     /// Runs the workload through the snapshots and restores. The caller heals the cluster.
@@ -228,35 +238,10 @@ impl Rollback {
                 Arc::clone(&clients),
             ));
         }
-        let (_, count, situation) = SHAPES[self.shape];
-        world.recorder().reached(situation);
-        let mut restored = world.sites_of(regions[0]);
-        let first = dice.index(restored.len());
-        restored.rotate_left(first);
-        restored.truncate(count);
-
-        let images = self.take_snapshots(world, &dice, &restored);
-        if mix.churn.is_some() {
-            run_until_split(world, nodes, &restored);
-        }
-        let mut intact = world.sites_of(regions[0]);
-        intact.retain(|site| !restored.contains(site));
-        let mut outcome = Outcome {
-            is_minority: count * 2 < mix.replicas.min(count + intact.len()),
-            ..Outcome::new(regions[0], *self)
+        let mut outcome = match self.is_quorum_lost {
+            true => self.lose_quorum(mix, world, regions[0]),
+            false => self.roll_back(mix, world, nodes, &dice),
         };
-        for _ in 0..self.restores {
-            run_for(world, Duration::from_millis(dice.between(3000, 8000)));
-            let before = stored_keys(world, &restored);
-            self.restore(world, &dice, &images, &intact);
-            outcome.rolled_back = &before - &stored_keys(world, &restored);
-            outcome.on_intact_nodes = stored_keys(world, &intact);
-            outcome.restored_at = world.now();
-            for site in &restored {
-                run_for(world, dice.up_to(Duration::from_millis(700)));
-                world.boot(*site);
-            }
-        }
         let until = world.now() + Duration::from_secs(dice.between(6, 14));
         while world.now() < until {
             chaos.act(world);
@@ -269,6 +254,53 @@ impl Rollback {
         clients.lock().are_stopped = true;
         run_for(world, CLIENT_TIMEOUT);
         outcome.writes = std::mem::take(&mut clients.lock().writes);
+        outcome
+    }
+
+    fn roll_back(&self, mix: &Mix, world: &mut World, nodes: &mut NodeOperator, dice: &Dice) -> Outcome {
+        let region = world.regions()[0];
+        let (_, count, situation) = SHAPES[self.shape];
+        world.recorder().reached(situation);
+        let mut restored = world.sites_of(region);
+        let first = dice.index(restored.len());
+        restored.rotate_left(first);
+        restored.truncate(count);
+
+        let images = self.take_snapshots(world, dice, &restored);
+        if mix.churn.is_some() {
+            run_until_split(world, nodes, &restored);
+        }
+        let mut intact = world.sites_of(region);
+        intact.retain(|site| !restored.contains(site));
+        let mut outcome = Outcome {
+            is_minority: count * 2 < mix.replicas.min(count + intact.len()),
+            ..Outcome::new(region, *self)
+        };
+        for _ in 0..self.restores {
+            run_for(world, Duration::from_millis(dice.between(3000, 8000)));
+            let before = stored_keys(world, &restored);
+            self.restore(world, dice, &images, &intact);
+            outcome.rolled_back = &before - &stored_keys(world, &restored);
+            outcome.on_intact_nodes = stored_keys(world, &intact);
+            outcome.restored_at = world.now();
+            for site in &restored {
+                run_for(world, dice.up_to(Duration::from_millis(700)));
+                world.boot(*site);
+            }
+        }
+        outcome
+    }
+
+    fn lose_quorum(&self, mix: &Mix, world: &mut World, region: RegionId) -> Outcome {
+        let disaster = Disaster::strike(mix, world, region);
+        let on_intact_nodes = stored_keys(world, &disaster.survivors);
+        let outcome = Outcome {
+            restored_at: world.now(),
+            rolled_back: &stored_keys(world, &disaster.lost) - &on_intact_nodes,
+            on_intact_nodes,
+            ..Outcome::new(region, *self)
+        };
+        disaster.recover(world);
         outcome
     }
 

@@ -60,6 +60,7 @@ pub struct Report {
     /// Nodes per region.
     pub nodes: u64,
     pub is_rollback: bool,
+    pub is_quorum_lost: bool,
     pub is_split_campaign: bool,
     pub violations: Vec<Violation>,
     pub situations: BTreeMap<&'static str, u64>,
@@ -142,6 +143,7 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
         seed: mix.seed,
         nodes: mix.nodes,
         is_rollback: outcome.is_some(),
+        is_quorum_lost: mix.rollback.is_some_and(|rollback| rollback.is_quorum_lost),
         is_split_campaign: mix.is_split_campaign,
         violations,
         situations,

@@ -20,6 +20,7 @@ use crate::coordinator::regions::Regions;
 use crate::coordinator::replication_admin::ReplicationAdmin;
 use crate::coordinator::sessions::Sessions;
 use crate::health::status::StatusReporter;
+use crate::objects::MissingObjects;
 use crate::ports::clock::ClusterClock;
 use crate::ports::entropy::Entropy;
 use crate::supervision::Registry;
@@ -82,6 +83,7 @@ pub(crate) struct ClusterApi {
     pub(crate) access_keys: Arc<AccessKeys>,
     pub(crate) audit_heads: Arc<AuditHeads>,
     pub(crate) inspector: Arc<Inspector>,
+    pub(crate) missing_objects: MissingObjects,
     pub(crate) node_admin: Arc<NodeAdmin>,
     pub(crate) replication_admin: Arc<ReplicationAdmin>,
 }

@@ -34,11 +34,13 @@ mod keys;
 mod link;
 pub(crate) mod load;
 mod login;
+mod missing_objects;
 mod namespace;
 pub(crate) mod node;
 mod nodes;
 mod object;
 mod records;
+mod recover;
 mod scrub;
 mod status;
 mod worker;
@@ -87,7 +89,7 @@ pub(crate) enum Command {
     /// Create the certificates for a cluster
     #[command(subcommand)]
     Certs(certs::CertsCommand),
-    /// Check the data directory of a stopped node
+    /// List objects whose data is missing everywhere, or check the data directory of a stopped node
     Verify(node::VerifyArgs),
     // Clients of running nodes.
     #[command(flatten)]
@@ -130,7 +132,7 @@ pub(crate) enum ClientCommand {
     /// Pause or resume the link to another region
     #[command(subcommand)]
     Link(link::LinkCommand),
-    /// Show, add, drain or remove nodes of the region
+    /// Show, add, drain or remove nodes of the region, or recover from their loss
     #[command(subcommand)]
     Node(nodes::NodeCommand),
     /// Create, manage and revoke access keys
@@ -206,7 +208,7 @@ impl Command {
                     .map_or_else(|error| error.report(), |()| ExitCode::SUCCESS),
                 Err(error) => node::fail(&error),
             },
-            Self::Verify(args) => args.run(connection.json),
+            Self::Verify(args) => args.run(connection),
             Self::Client(command) => {
                 client_command::run(connection, async |context| Box::pin(command.run(context)).await)
             }

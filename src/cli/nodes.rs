@@ -9,11 +9,12 @@ use crate::api::v1::cluster::nodes::{Nodes, RegionGroup, RegionNode};
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::recover::{self, RecoverArgs};
 use crate::cli::text;
 use crate::model::ids::NodeId;
 
 /// Interval between progress checks during a membership change.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
@@ -42,6 +43,8 @@ Example: add a second node to a single-node region
         #[arg(long)]
         fewer_replicas: bool,
     },
+    /// Restore service after the permanent loss of a quorum; can lose acknowledged writes
+    Recover(RecoverArgs),
 }
 
 /// Arguments common to all membership changes.
@@ -59,6 +62,7 @@ pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<O
     let client = context.connection.client()?;
     match command {
         NodeCommand::List => {}
+        NodeCommand::Recover(args) => return recover::run(args, context).await,
         NodeCommand::Add(change) => {
             client.change_node(change.node, "add", false).await?;
             let is_added = |node: &RegionNode| node.state == "active";

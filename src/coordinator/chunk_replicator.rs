@@ -131,6 +131,27 @@ impl ChunkReplicator {
         sources
     }
 
+    /// Returns every other node of the cluster, grouped by region with the local region first. A
+    /// disconnected node has no source. Omits disconnected nodes that are not members of this region.
+    pub(crate) fn all_sources(&self) -> Vec<Vec<(NodeId, Option<ChunkSource>)>> {
+        let members = self.raft.as_ref().map(|raft| raft.router.region_nodes());
+        let local = self.nodes.ids().filter_map(|node| {
+            let source = Some(ChunkSource::Node(node)).filter(|source| self.connection_to(source).is_ok());
+            let is_member = members.iter().flatten().any(|member| *member == node);
+            (is_member || source.is_some()).then_some((node, source))
+        });
+        let mut regions = vec![local.collect()];
+        for peer in self.peers.iter() {
+            let links = peer.links().iter();
+            regions.push(
+                links
+                    .map(|link| (link.peer().node, link.outbound().map(ChunkSource::Link)))
+                    .collect(),
+            );
+        }
+        regions
+    }
+
     fn connection_to(&self, source: &ChunkSource) -> Result<Arc<dyn Connection>, RegionError> {
         match (source, &self.raft) {
             (ChunkSource::Link(connection), _) => Ok(Arc::clone(connection)),

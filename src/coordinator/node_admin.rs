@@ -1,20 +1,24 @@
 //! Operator commands for the region's nodes and their configuration.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::coordinator::configuration::{Configuration, ConfigurationView};
+use crate::model::consensus::lost_quorum::{RecoverError, RecoveryPlan};
 use crate::model::consensus::{ChangeNodeError, NodeChange};
 use crate::model::errors::RegionError;
-use crate::model::ids::NodeId;
+use crate::model::ids::{NodeId, RegionId};
 use crate::region::RaftHandles;
 use crate::region::nodes_view::{NodeState, NodesView, RegionNodeView};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::local_replica::LocalReplica;
+use crate::topology::peer_regions::PeerRegions;
 
 /// Lists and changes the region's members, and reloads this node's configuration.
 pub(crate) struct NodeAdmin {
     pub(crate) identity: NodeIdentity,
     pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) peers: Arc<PeerRegions>,
     /// `None` in a single-node region.
     pub(crate) raft: Option<RaftHandles>,
     pub(crate) configuration: Arc<dyn Configuration>,
@@ -58,6 +62,47 @@ impl NodeAdmin {
         };
         let changed = raft.membership.change_node(node, change).await;
         changed.map_err(|error| to_region_error(&error))
+    }
+
+    /// Recovers the region from the permanent loss of the `lost` nodes, or only plans the recovery.
+    pub(crate) async fn recover(
+        &self,
+        lost: &BTreeSet<NodeId>,
+        is_dry_run: bool,
+    ) -> Result<RecoveryPlan, RegionError> {
+        let Some(raft) = &self.raft else {
+            return Err(RegionError::Conflict(format!(
+                "region {} is a single-node region, so it has no quorum to recover: to replace a \
+                 lost disk, start its node with an empty data directory",
+                self.identity.region
+            )));
+        };
+        let plan = match is_dry_run {
+            true => Box::pin(raft.recovery.plan(lost)).await,
+            false => Box::pin(raft.recovery.recover(lost)).await,
+        };
+        plan.map_err(|error| {
+            let reason = error.to_string();
+            match error {
+                RecoverError::NotAMember(_) => RegionError::NotFound(reason),
+                RecoverError::Reachable(_) | RecoverError::Unnamed(_) | RecoverError::HasQuorum => {
+                    RegionError::Conflict(reason)
+                }
+                RecoverError::NotRunning { .. } => RegionError::unavailable(reason),
+                RecoverError::Interrupted(_) => RegionError::Unavailable {
+                    reason,
+                    outcome_unknown: true,
+                },
+            }
+        })
+    }
+
+    /// Returns the other regions, and whether this node is connected to each.
+    pub(crate) fn other_regions(&self) -> Vec<(RegionId, bool)> {
+        let regions = self.peers.iter().map(|peer| peer.region());
+        regions
+            .map(|region| (region, !self.peers.connections(&region).is_empty()))
+            .collect()
     }
 
     /// Returns this node's running configuration.

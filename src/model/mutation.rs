@@ -142,6 +142,8 @@ pub enum Mutation {
     IgnoreDivergence,
     /// A single-node region keeps its incarnation when a peer region is unreachable at startup.
     TrustDiskWithoutPeers,
+    /// The recovery from a lost quorum commits entries that the lost nodes may have replaced.
+    RebuildCommitsWholeLog,
     /// The groups that result from a split do not inherit their parent's vote.
     SplitForgetsVote,
     /// A split does not copy the log entries after the checkpoint.

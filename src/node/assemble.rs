@@ -26,8 +26,8 @@ use crate::peers::Peers;
 use crate::ports::clock::{Clock, ClusterClock};
 use crate::ports::link::{CredentialsFn, Network};
 use crate::region::GroupTasks;
+use crate::storage::Identity;
 use crate::storage::partition::{finish_drops, finish_installs};
-use crate::storage::{Database, Identity};
 use crate::supervision::Supervisor;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
@@ -111,7 +111,14 @@ impl Assembly {
             wiring::replication::start_shippers(&handles, &partitions, &subtrees.replication).await?;
         wiring::maintenance::start_retention(&handles, &cluster.storage, &partitions, &subtrees.maintenance);
 
-        let groups = wiring::region::build(cluster, &handles, &partitions, &joined.peers, &ports)?;
+        let groups = wiring::region::build(
+            cluster,
+            &handles,
+            &partitions,
+            &joined.peers,
+            &joined.fenced,
+            &ports,
+        )?;
         let raft = groups.as_ref().map(|groups| groups.handles.clone());
         let parts = CoordinatorParts {
             handles: Arc::clone(&partitions),
@@ -129,7 +136,7 @@ impl Assembly {
         if let Some(groups) = &groups {
             groups.start(&joined.service).await;
         }
-        wiring::replication::connect_regions(&joined.peers, &handles, &partitions, shippers);
+        wiring::replication::connect_regions(&joined.peers, &joined.fenced, &handles, &partitions, shippers);
         wiring::coordinator::start(&handles, &coordinator, &subtrees.coordinator);
         wiring::replication::resyncer(&handles, &partitions, ports.start_empty).start(&subtrees.maintenance);
         wiring::maintenance::start_health_watch(&handles, hooks.lag, &subtrees.health);
@@ -262,11 +269,7 @@ fn load_handles(
         },
         clock,
         started_at,
-        database: Database {
-            store: Arc::clone(&ports.store),
-            committer: Arc::clone(&ports.committer),
-            blocking: ports.blocking,
-        },
+        database: ports.database(),
         entropy: Arc::clone(&ports.entropy),
         chunks: Arc::clone(&ports.chunks),
         peers,

@@ -18,6 +18,7 @@ use crate::model::ids::{Incarnation, NodeId};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
+use crate::peers::fencing::Fencing;
 use crate::peers::{PeerSet, Peers};
 use crate::ports::link::DialTarget;
 use crate::ports::store::{Durability, Family, Store, WriteSet, commit};
@@ -25,6 +26,7 @@ use crate::region::bootstrap::{BootstrapParts, bootstrap_region};
 use crate::region::peers::RegionPeers;
 use crate::storage::partition::{ReadError, is_synced, set_all_synced};
 use crate::storage::{IDENTITY_KEY, Identity};
+use crate::topology::fenced_nodes::FencedNodes;
 use crate::topology::node_table::NodeTable;
 use crate::wire::bootstrap::{decode_bootstrap, encode_bootstrap};
 use crate::wire::keys::{meta, raft};
@@ -39,6 +41,8 @@ pub(super) struct Joined {
     pub(super) peers: Peers,
     /// Observed status of the region's other nodes.
     pub(super) nodes: Arc<NodeTable>,
+    /// The nodes that were declared lost.
+    pub(super) fenced: Arc<FencedNodes>,
     /// Handles messages exchanged with the region's other nodes.
     pub(super) service: Arc<RegionPeers>,
     /// Incarnation in the replica ID that identifies this region as the origin of its changes.
@@ -82,9 +86,10 @@ pub(super) async fn join_region(
     let (boot_id, member) = (local.boot_id, local.member());
     let (clock, entropy) = (Arc::clone(&ports.clock), Arc::clone(&ports.entropy));
     let (service, requests) = RegionPeers::open(Arc::clone(&clock), Arc::clone(&nodes), identity.partitions);
+    let fenced = Arc::new(FencedNodes::load(identity.region, member, ports.database())?);
     let intra_region = PeerSet {
         targets,
-        service: Arc::<RegionPeers>::clone(&service),
+        service: Fencing::wrap(Arc::clone(&service), &fenced),
     };
     let (network, supervisor) = (Arc::clone(&ports.network), ports.supervisor.subtree("peers"));
     let peers = Peers::start(local, clock, entropy, network, intra_region, supervisor);
@@ -106,6 +111,7 @@ pub(super) async fn join_region(
     Ok(Joined {
         peers,
         nodes,
+        fenced,
         service,
         incarnation,
         membership,
@@ -214,11 +220,12 @@ async fn convert_to_multi_node(identity: &Identity, ports: &NodePorts) -> Result
     Ok(state)
 }
 
-/// Returns whether the store contains anything besides the node identity, bootstrap state and
-/// resync markers.
+/// Returns whether the store contains anything besides the node identity, bootstrap state, fenced
+/// nodes and resync markers.
 fn holds_data(store: &dyn Store) -> Result<bool, StartError> {
-    let bootstrap = meta::bootstrap();
-    let node_keys = BTreeSet::from([(Family::Meta, IDENTITY_KEY), (Family::Meta, &bootstrap[..])]);
+    let (bootstrap, fenced) = (meta::bootstrap(), meta::fenced());
+    let node_keys =
+        BTreeSet::from([IDENTITY_KEY, &bootstrap[..], &fenced[..]].map(|key| (Family::Meta, key)));
     let mut found = false;
     for family in Family::ALL {
         // 64 bytes of 0xff sort after every key, because keys start with a tag, a partition number

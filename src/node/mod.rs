@@ -23,6 +23,8 @@ mod hung_disk_test;
 pub(crate) mod kit;
 mod metrics;
 mod metrics_page;
+#[cfg(test)]
+mod missing_objects_test;
 mod object_metrics;
 #[cfg(test)]
 mod objects_test;

@@ -10,6 +10,7 @@ use crate::ports::clock::Clock;
 use crate::ports::entropy::Entropy;
 use crate::ports::link::Network;
 use crate::ports::store::{Committer, Store};
+use crate::storage::Database;
 use crate::supervision::Supervisor;
 use crate::telemetry::tracer::TraceOptions;
 
@@ -47,4 +48,14 @@ pub struct NodePorts {
     pub access: AccessRules,
     /// Audit log for requests. `None` disables audit logging.
     pub audit: Option<Arc<AuditLog>>,
+}
+
+impl NodePorts {
+    pub(super) fn database(&self) -> Database {
+        Database {
+            store: Arc::clone(&self.store),
+            committer: Arc::clone(&self.committer),
+            blocking: self.blocking,
+        }
+    }
 }

@@ -37,7 +37,7 @@ pub enum StartError {
     /// The configuration omits at least half of the region's Raft voters.
     #[error(
         "regions.toml is missing voting members of this region ({}): add them back, and delete \
-         them only after `atoll node remove` has completed", .nodes.join(", ")
+         them only after `atoll node remove` or `atoll node recover` has completed", .nodes.join(", ")
     )]
     MembersMissing { nodes: Vec<String> },
     /// Nodes were added to a single-node region that has not finished its resync.

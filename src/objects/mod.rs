@@ -9,6 +9,7 @@
 //!
 //! Background jobs fetch missing chunks (`pull`), verify chunks (`scrubber`), collect garbage
 //! (`garbage`, `sweep`), and expire objects and uploads (`lifecycle`, `orphaned_uploads`).
+//! `missing` finds the objects whose data no node has.
 //!
 //! Chunks are durable before any record references them, and are retained for the grace period
 //! after the last reference is removed (decision 0039). This module must not depend on a protocol
@@ -18,6 +19,7 @@ mod expirer;
 mod failure;
 mod garbage;
 mod lifecycle;
+mod missing;
 mod orphaned_uploads;
 mod pull;
 mod read;
@@ -33,6 +35,7 @@ mod upload;
 pub(crate) use expirer::Expirer;
 pub(crate) use garbage::{GC_PASSES_PER_GRACE_PERIOD, GarbageCollector};
 pub(crate) use lifecycle::Lifecycle;
+pub(crate) use missing::{MissingObject, MissingObjects, ScanPosition};
 pub(crate) use orphaned_uploads::OrphanedUploads;
 pub(crate) use pull::ChunkPuller;
 pub(crate) use records::RecordExecutor;

@@ -44,6 +44,14 @@ pub(crate) enum ConnectionError {
     /// An operator of the local region paused the link.
     #[error("the link is paused by {0}")]
     Paused(RegionId),
+    /// An operator has declared the peer lost.
+    #[error(
+        "{0} was declared lost by `atoll node recover`: stop it, and empty its data directory before adding it again"
+    )]
+    Fenced(NodeId),
+    /// An operator has declared this node lost.
+    #[error("the node was declared lost by `atoll node recover` and accepts no connections")]
+    LocalFenced,
     /// The peer restarted, and its new process dialed this node.
     #[error("the node restarted")]
     Restarted,
@@ -55,7 +63,8 @@ impl ConnectionError {
     /// Returns the close code to send to the peer.
     pub(super) fn close_code(&self) -> CloseCode {
         match self {
-            Self::Handshake(_) => CloseCode::Rejected,
+            Self::Handshake(_) | Self::LocalFenced => CloseCode::Rejected,
+            Self::Fenced(_) => CloseCode::Fenced,
             Self::Paused(_) => CloseCode::Paused,
             Self::Decode(_)
             | Self::Unexpected { .. }

@@ -19,6 +19,7 @@ mod boot_ids;
 mod connection;
 mod dial;
 pub(crate) mod error;
+pub(crate) mod fencing;
 pub(crate) mod fetch_rows;
 mod handshake;
 mod local_peers;

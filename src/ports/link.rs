@@ -92,6 +92,8 @@ pub enum CloseCode {
     ProtocolViolation = 3,
     /// The closing side had an internal failure.
     InternalError = 4,
+    /// An operator has declared the peer lost.
+    Fenced = 5,
 }
 
 impl CloseCode {

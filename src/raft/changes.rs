@@ -9,7 +9,7 @@ use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 
 use super::group::Group;
 use super::types::epoch_of;
-use crate::model::consensus::{MemberId, NodeRole};
+use crate::model::consensus::{MemberId, Members, NodeRole};
 use crate::model::raft::RaftNodeId;
 use crate::wire::group::LedGroup;
 use crate::wire::raft::StoredMembers;
@@ -65,13 +65,15 @@ impl Group {
         self.change(ChangeMembers::RemoveNodes(nodes.collect())).await
     }
 
-    /// Sets a node's role, adding the node as a learner if it is not a member.
+    /// Sets the roles of nodes in one change. A node that is not a member is added as a learner.
     ///
     /// # Errors
     /// Returns [`ChangeError`] if the change cannot be confirmed.
-    pub async fn set_role(&self, member: MemberId, role: NodeRole) -> Result<(), ChangeError> {
-        let nodes = [(RaftNodeId::from(member), role)];
-        self.change(ChangeMembers::SetNodes(nodes.into())).await
+    pub async fn set_roles(&self, roles: Members) -> Result<(), ChangeError> {
+        let nodes = roles
+            .into_iter()
+            .map(|(member, role)| (RaftNodeId::from(member), role));
+        self.change(ChangeMembers::SetNodes(nodes.collect())).await
     }
 
     /// Returns the group's membership, or `None` if this node is not the leader. The leader may

@@ -459,6 +459,7 @@ impl Group {
             | GroupRequest::Groups(_)
             | GroupRequest::Pauses(_)
             | GroupRequest::Survey(_)
+            | GroupRequest::Recover(_)
             | GroupRequest::Salvage { .. }
             | GroupRequest::Committed(_) => Err(GroupRpcError("the request is not a Raft RPC".to_owned())),
         }

@@ -37,7 +37,9 @@ impl Group {
         // Read from the store, because openraft's metrics can lag behind its acknowledgments.
         let mut stored = highest_log_id(self.store.as_ref(), self.id).ok()?;
         let last_incarnation = stored.map(|id| id.term).unwrap_or_default().incarnation();
-        if self.is_ahead_of_log().ok()? {
+        let applied = self.stored_positions().ok()?.pop_last();
+        let is_ahead_of_log = self.is_ahead_of_log().ok()?;
+        if is_ahead_of_log {
             // This node cannot lead, so requiring its log could block every election. A majority
             // without this node has committed a longer log, which the survey covers instead.
             stored = None;
@@ -45,6 +47,7 @@ impl Group {
         let required_log = self.policy.required_log(self.id);
         let required_log = required_log.max(stored.map(|id| id.rank()));
         let last_log = self.raft.data_metrics().borrow().last_log.map(position);
+        let (dropped_log, members) = (self.dropped_last_log.map(position), self.status().members.nodes);
         let report = move |state: &RaftState<_, _, _>| {
             let voters = state.membership_state.effective().membership().get_joint_config();
             let voters = voters.iter().filter(|set| !set.is_empty());
@@ -61,6 +64,10 @@ impl Group {
                     .incarnation()
                     .max(last_incarnation),
                 is_recovered,
+                committed: state.committed.map(position).max(applied),
+                dropped_log,
+                is_ahead_of_log,
+                members,
             }
         };
         self.raft.with_raft_state(report).await.ok()

@@ -12,6 +12,9 @@ use crate::ports::link::Connection;
 use crate::topology::node_table::NodeTable;
 use crate::wire::group::{GroupRequest, GroupResponse};
 
+/// Timeout for checking that a node is running. The node responds without disk I/O.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A client for the other nodes in the region.
 pub struct NodeClient {
     pub(super) connections: PeerConnections,
@@ -59,6 +62,18 @@ impl NodeClient {
             Ok(GroupResponse::Starting) => Err(CallError::starting(node)),
             decoded => decoded.map_err(|error| CallError::new(error.to_string(), true)),
         }
+    }
+
+    /// Returns the member ID of a running node, even if it is still starting. Returns `None` if the
+    /// node does not respond. The node table alone would also return a node that has since died.
+    pub(super) async fn probe(&self, node: NodeId) -> Option<MemberId> {
+        let body = GroupRequest::Health.encode();
+        let call = self
+            .connections
+            .call(node, REGION_GROUP.first, body, PROBE_TIMEOUT);
+        call.await.ok()?;
+        let incarnation = self.nodes.incarnation(&node)?;
+        Some(MemberId { node, incarnation })
     }
 
     /// Like [`Self::call_group`], but first applies [`Self::check_member`].

@@ -93,7 +93,11 @@ impl Consensus {
     }
 
     pub(super) fn plan(&self, layout: Layout, members: Members) -> Plan {
-        Plan::new(layout, self.factor, members, &zones(&self.configured))
+        Plan::new(layout, self.factor, members, &self.zones())
+    }
+
+    pub(super) fn zones(&self) -> BTreeMap<NodeId, Zone> {
+        zones(&self.configured)
     }
 
     pub(super) fn layout(&self) -> Layout {

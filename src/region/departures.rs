@@ -1,9 +1,11 @@
-//! Tracks the local replicas that have diverged or are being dropped.
+//! Tracks the local replicas that have diverged or are being dropped or rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::model::consensus::lost_quorum::Rebuild;
 use crate::model::consensus::{GroupId, Layout};
 use crate::model::tick::Tick;
 use crate::wire::raft::StoredVote;
@@ -19,8 +21,8 @@ pub(super) struct Divergence {
     pub(super) stalled_since: Option<Tick>,
 }
 
-/// The progress of dropping one replica.
-#[derive(Debug, Clone, Copy, Default)]
+/// The progress of dropping or rebuilding one replica.
+#[derive(Debug, Clone, Default)]
 pub(super) struct Departure {
     /// Whether this node is about to drop its replica.
     pub(super) is_leaving: bool,
@@ -29,6 +31,8 @@ pub(super) struct Departure {
     /// Raft vote of the leader that approved the drop. While set, the replica may be partially
     /// deleted, so the drop must finish before the group starts.
     approved_by: Option<StoredVote>,
+    /// A rebuild after a lost quorum, which must finish before the group starts.
+    pub(super) rebuild: Option<Arc<Rebuild>>,
 }
 
 /// The [`Departure`] of each group. Outlives restarts of the groups.
@@ -49,7 +53,7 @@ impl Departures {
     pub(super) fn split(&self, layout: Layout) {
         let mut all = self.0.lock();
         for (parent, departure) in std::mem::take(&mut *all) {
-            all.extend(layout.children(parent).map(|child| (child, departure)));
+            all.extend(layout.children(parent).map(|child| (child, departure.clone())));
         }
     }
 
@@ -63,6 +67,11 @@ impl Departures {
         let all = self.0.lock();
         let leaving = all.iter().filter(|(_, departure)| departure.is_leaving);
         leaving.map(|(group, _)| *group).collect()
+    }
+
+    /// Returns the pending rebuild of a group.
+    pub(super) fn rebuild(&self, group: GroupId) -> Option<Arc<Rebuild>> {
+        self.0.lock().get(&group)?.rebuild.clone()
     }
 
     /// Returns the diverged replicas that are not being dropped yet, each with its leader.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::health::monitor::HealthMonitor;
-use crate::model::consensus::{GroupId, MemberId};
+use crate::model::consensus::{GroupId, MemberId, NodeRole};
 use crate::model::hlc::{Hlc, HybridClock};
 use crate::model::ids::NodeId;
 use crate::model::placement::SYSTEM_PARTITION;
@@ -94,12 +94,16 @@ impl Heartbeats {
         }
     }
 
-    /// Renews this node's own lease grants if it is the region's only member. A leader renews them
-    /// when it builds a heartbeat, but without peers no heartbeats are sent.
+    /// Renews this node's own lease grants if all other members, if any, are leaving. A leader
+    /// renews them when it builds a heartbeat, but without connections no heartbeats are sent.
     pub(super) fn renew_if_alone(&self) {
         let local_id = self.consensus.local_id;
-        let is_alone = self.consensus.lock().plan.members().keys().eq([&local_id]);
-        if is_alone {
+        let plan = Arc::clone(&self.consensus.lock().plan);
+        let staying = plan
+            .members()
+            .iter()
+            .filter(|(_, role)| **role != NodeRole::Leaving);
+        if staying.map(|(member, _)| member).eq([&local_id]) {
             let _ = self.build_heartbeat();
         }
     }

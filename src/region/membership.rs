@@ -21,6 +21,7 @@ use crate::region::read_index::ReadIndex;
 use crate::region::router::Router;
 use crate::region::running::RunningGroups;
 use crate::storage::Database;
+use crate::topology::fenced_nodes::FencedNodes;
 use crate::topology::group_table::GroupTable;
 use crate::topology::node_table::NodeTable;
 use crate::wire::group::{GroupRequest, GroupResponse};
@@ -48,6 +49,7 @@ pub struct Membership {
     pub(super) directory: Arc<GroupDirectory>,
     pub(super) nodes: Arc<NodeTable>,
     pub(super) groups: Arc<GroupTable>,
+    pub(super) fenced: Arc<FencedNodes>,
     pub(super) database: Database,
     /// Whether this node took part in the bootstrap of the region.
     pub(super) is_initial_member: bool,
@@ -233,9 +235,17 @@ impl Membership {
         }
     }
 
+    /// Stops serving requests if this node was declared lost. Such a node has no connections over
+    /// which it could check its membership.
+    pub(super) fn check_fence(&self) {
+        if self.fenced.contains_local() && self.groups.expelled().is_none() {
+            self.update_removal_status(&Members::new());
+        }
+    }
+
     fn update_removal_status(&self, members: &Members) {
-        let is_removed =
-            !members.contains_key(&self.consensus.local_id) && !mutation::is_on(Mutation::ServeRemoved);
+        let is_member = members.contains_key(&self.consensus.local_id) && !self.fenced.contains_local();
+        let is_removed = !is_member && !mutation::is_on(Mutation::ServeRemoved);
         let was_removed = self.groups.expelled().is_some();
         self.groups.set_expelled(is_removed);
         self.persist_removal_status(is_removed);
@@ -289,16 +299,21 @@ impl Membership {
         node: NodeId,
         change: NodeChange,
     ) -> Option<Result<(), ChangeNodeError>> {
+        let running = match change {
+            _ if node == self.consensus.local_id.node => Some(self.consensus.local_id),
+            NodeChange::Add => self.client.probe(node).await,
+            NodeChange::Drain | NodeChange::Remove { .. } => None,
+        };
         let group = self.running.get(REGION_GROUP)?;
         if !self.groups.leads_group(SYSTEM_PARTITION) {
             return None;
         }
-        let (member, role) = match self.role_after(node, change) {
+        let (member, role) = match self.role_after(node, change, running) {
             Ok(Some(change)) => change,
             Ok(None) => return Some(Ok(())),
             Err(error) => return Some(Err(error)),
         };
-        match group.set_role(member, role).await {
+        match group.set_roles([(member, role)].into()).await {
             Ok(()) => {
                 let region = self.consensus.region;
                 tracing::info!(%region, %member, %role, "changed a node's role in the region");
@@ -311,17 +326,13 @@ impl Membership {
     }
 
     /// Validates a change and returns the member and its new role, or `None` if it already has that
-    /// role.
+    /// role. `running` is the node's member ID if the node has just responded.
     fn role_after(
         &self,
         node: NodeId,
         change: NodeChange,
+        running: Option<MemberId>,
     ) -> Result<Option<(MemberId, NodeRole)>, ChangeNodeError> {
-        let observed_incarnation = if node == self.consensus.local_id.node {
-            Some(self.consensus.local_id.incarnation)
-        } else {
-            self.nodes.incarnation(&node)
-        };
         let now = self.consensus.now();
         let state = self.consensus.lock();
         let members = state.plan.members();
@@ -331,17 +342,18 @@ impl Membership {
             (NodeChange::Add, _) if !self.consensus.configured.contains_key(&node) => {
                 return Err(ChangeNodeError::NotConfigured(node));
             }
-            (NodeChange::Add, Some((member, _)))
-                if observed_incarnation
-                    .is_some_and(|observed_incarnation| observed_incarnation != member.incarnation) =>
-            {
+            (NodeChange::Add, Some((member, _))) if running.is_some_and(|running| running != member) => {
                 return Err(ChangeNodeError::OtherIncarnation { member });
             }
-            (NodeChange::Add, Some((member, _))) => (member, NodeRole::Active),
-            (NodeChange::Add, None) => {
-                let incarnation = observed_incarnation.ok_or(ChangeNodeError::Unreachable(node))?;
-                (MemberId { node, incarnation }, NodeRole::Active)
+            // A node that is being removed may be permanently lost, and must not receive replicas.
+            (NodeChange::Add, Some((_, NodeRole::Leaving))) if running.is_none() => {
+                return Err(ChangeNodeError::Unreachable(node));
             }
+            (NodeChange::Add, Some((member, _))) => (member, NodeRole::Active),
+            (NodeChange::Add, None) => (
+                running.ok_or(ChangeNodeError::Unreachable(node))?,
+                NodeRole::Active,
+            ),
             (NodeChange::Drain | NodeChange::Remove { .. }, None) => {
                 return Err(ChangeNodeError::NotAMember(node));
             }

@@ -6,10 +6,10 @@
 //! 1. Foundations: `consensus` (with `state` and `group_state`), `running`, `client`, `disk`,
 //!    `departures`, `commit_index`, `group_partitions` and `dispatcher`.
 //! 2. Protocols that address groups: `voting`, `leases`, `leaders`, `heartbeats`, `transport`,
-//!    `elections`, `transfers`, `log_upkeep`, `recovery`, `directory`, `reconcile`, `divergence`
-//!    and `dropping`.
+//!    `elections`, `transfers`, `log_upkeep`, `recovery`, `directory`, `reconcile`, `divergence`,
+//!    `dropping` and `rebuilding`.
 //! 3. The interface for higher layers, which addresses partitions: [`Router`], [`ReadIndex`],
-//!    [`LeaderWrites`] and [`Membership`].
+//!    [`LeaderWrites`], [`Membership`] and [`QuorumRecovery`].
 //! 4. Drivers: `peers` and `service` handle requests from other nodes, and `tasks` supervises
 //!    `split`, `runner`, `ticker`, `pauses` and `node_health`. `parts` creates all components.
 //!
@@ -32,6 +32,7 @@ mod heartbeats;
 mod leaders;
 mod leases;
 mod log_upkeep;
+mod lost_quorum;
 mod membership;
 mod node_health;
 pub mod nodes_view;
@@ -39,6 +40,7 @@ mod parts;
 mod pauses;
 pub(crate) mod peers;
 mod read_index;
+mod rebuilding;
 mod reconcile;
 mod recovery;
 mod router;
@@ -55,6 +57,7 @@ mod voting;
 mod writes;
 
 pub use client::NodeClient;
+pub use lost_quorum::QuorumRecovery;
 pub use membership::Membership;
 pub(crate) use parts::RaftParts;
 pub use read_index::ReadIndex;

@@ -32,11 +32,13 @@ use crate::region::heartbeats::Heartbeats;
 use crate::region::leaders::Leaders;
 use crate::region::leases::Leases;
 use crate::region::log_upkeep::LogUpkeep;
+use crate::region::lost_quorum::QuorumRecovery;
 use crate::region::membership::Membership;
 use crate::region::node_health::HealthPoller;
 use crate::region::pauses::PauseSync;
 use crate::region::peers::GroupEndpoints;
 use crate::region::read_index::ReadIndex;
+use crate::region::rebuilding::Rebuilder;
 use crate::region::reconcile::Reconciler;
 use crate::region::recovery::Surveyor;
 use crate::region::router::Router;
@@ -53,11 +55,13 @@ use crate::region::writes::LeaderWrites;
 use crate::storage::Database;
 use crate::supervision::Supervisor;
 use crate::telemetry::violations::Violations;
+use crate::topology::fenced_nodes::FencedNodes;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::node_table::NodeTable;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::pauses::PauseTable;
+use crate::topology::peer_regions::PeerRegions;
 use crate::topology::salvage::SalvageRequests;
 
 /// The settings and node-wide handles from which the components are created.
@@ -89,6 +93,8 @@ pub(crate) struct RaftParts {
     pub(crate) nodes: Arc<NodeTable>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) table: Arc<PartitionTable>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) fenced: Arc<FencedNodes>,
     pub(crate) pauses: Arc<PauseTable>,
     pub(crate) salvage: Arc<SalvageRequests>,
     pub(crate) quotas: Arc<Quotas>,
@@ -236,6 +242,13 @@ impl RaftParts {
             partitions: Arc::clone(&partitions),
             database: self.database.clone(),
         });
+        let rebuilder = Arc::new(Rebuilder {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            departures: Arc::clone(&departures),
+            partitions: Arc::clone(&partitions),
+            database: self.database.clone(),
+        });
 
         let router = Arc::new(Router {
             consensus: Arc::clone(&consensus),
@@ -271,8 +284,21 @@ impl RaftParts {
             directory: Arc::clone(&directory),
             nodes: Arc::clone(&self.nodes),
             groups: Arc::clone(&self.groups),
+            fenced: Arc::clone(&self.fenced),
             database: self.database.clone(),
             is_initial_member: !self.local.initial_members.is_empty(),
+        });
+        let recovery = Arc::new(QuorumRecovery {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            client: Arc::clone(&client),
+            surveyor: Arc::clone(&surveyor),
+            rebuilder: Arc::clone(&rebuilder),
+            groups: Arc::clone(&self.groups),
+            fenced: self.fenced,
+            peers: self.peers,
+            clock: Arc::clone(&self.clock),
+            entropy: Arc::clone(&self.entropy),
         });
 
         let service = GroupService {
@@ -283,6 +309,7 @@ impl RaftParts {
             membership: Arc::clone(&membership),
             transfers: Arc::clone(&transfers),
             surveyor: Arc::clone(&surveyor),
+            recovery: Arc::clone(&recovery),
             salvager,
             directory,
             disk,
@@ -301,6 +328,7 @@ impl RaftParts {
             leaders: Arc::clone(&leaders),
             departures: Arc::clone(&departures),
             dropper: Arc::clone(&dropper),
+            rebuilder,
             partitions,
             database: self.database.clone(),
             entropy: self.entropy,
@@ -356,6 +384,7 @@ impl RaftParts {
                 reads,
                 writes,
                 membership,
+                recovery,
             },
             splitter,
             surveyor,

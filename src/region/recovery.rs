@@ -125,7 +125,7 @@ impl Surveyor {
     }
 
     /// Collects reports on `groups` from this node and from every node that responds.
-    async fn survey(&self, groups: &BTreeSet<GroupId>) -> Vec<NodeReport> {
+    pub(super) async fn survey(&self, groups: &BTreeSet<GroupId>) -> Vec<NodeReport> {
         let request = &GroupRequest::Survey(groups.clone());
         let requests = self.nodes.ids().map(|node| async move {
             let call = self.client.call_node(node, request, SURVEY_TIMEOUT);

@@ -64,7 +64,8 @@ impl Router {
                 return Err(RegionError::unavailable(format!(
                     "this node cannot reach {}: too few nodes in this region remain for a \
                      quorum. Nothing was changed. Service resumes automatically when they return; \
-                     until then, use another region or read at eventual consistency",
+                     until then, use another region or read at eventual consistency. If they are \
+                     permanently lost, run `atoll node recover`",
                     unreachable.join(" and ")
                 )));
             }

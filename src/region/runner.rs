@@ -16,6 +16,7 @@ use crate::region::dispatcher::Dispatcher;
 use crate::region::dropping::{ReplicaDropper, wait_for_store};
 use crate::region::group_partitions::GroupPartitions;
 use crate::region::leaders::Leaders;
+use crate::region::rebuilding::Rebuilder;
 use crate::region::running::RunningGroups;
 use crate::region::transport::RaftTransport;
 use crate::region::voting::Voting;
@@ -42,6 +43,7 @@ pub(super) struct GroupRunners {
     pub(super) leaders: Arc<Leaders>,
     pub(super) departures: Arc<Departures>,
     pub(super) dropper: Arc<ReplicaDropper>,
+    pub(super) rebuilder: Arc<Rebuilder>,
     pub(super) partitions: Arc<GroupPartitions>,
     pub(super) database: Database,
     pub(super) entropy: Arc<dyn Entropy>,
@@ -106,7 +108,8 @@ impl GroupRunners {
         true
     }
 
-    /// Runs a group until it fails. A group that was stopped to drop its replica has not failed.
+    /// Runs a group until it fails. A group that was stopped to drop or rebuild its replica has not
+    /// failed.
     async fn run(&self, group: GroupId, is_restart: bool) -> GroupFailure {
         if is_restart {
             while !self.stop(group).await {}
@@ -118,9 +121,10 @@ impl GroupRunners {
             if self.departures.leaving().contains(&group) {
                 Box::pin(self.dropper.drop_replica(group)).await;
             }
+            Box::pin(self.rebuilder.run_pending(group)).await;
             let Err(failure) = Box::pin(self.run_instance(group)).await;
             while !self.stop(group).await {}
-            if !self.departures.leaving().contains(&group) {
+            if !self.departures.leaving().contains(&group) && self.departures.rebuild(group).is_none() {
                 return failure;
             }
         }

@@ -12,6 +12,7 @@ use crate::region::consensus::Consensus;
 use crate::region::directory::GroupDirectory;
 use crate::region::disk::DiskWatch;
 use crate::region::divergence::Salvager;
+use crate::region::lost_quorum::QuorumRecovery;
 use crate::region::membership::Membership;
 use crate::region::read_index::ReadIndex;
 use crate::region::recovery::Surveyor;
@@ -33,6 +34,7 @@ pub(super) struct GroupService {
     pub(super) membership: Arc<Membership>,
     pub(super) transfers: Arc<Transfers>,
     pub(super) surveyor: Arc<Surveyor>,
+    pub(super) recovery: Arc<QuorumRecovery>,
     pub(super) salvager: Arc<Salvager>,
     pub(super) directory: Arc<GroupDirectory>,
     pub(super) disk: Arc<DiskWatch>,
@@ -83,6 +85,9 @@ impl GroupService {
             GroupRequest::Survey(groups) => self.surveyor.handle_survey(from, &groups).await,
             GroupRequest::Salvage { term, vector } => {
                 self.salvager.handle_salvage(from, partition, term, vector)
+            }
+            GroupRequest::Recover(step) => {
+                GroupResponse::Recovered(Box::pin(self.recovery.handle_step(step)).await)
             }
             GroupRequest::Members => self.membership.handle_members().await,
             GroupRequest::Groups(wanted) => GroupResponse::Groups(self.directory.led_groups(&wanted).await),

@@ -12,6 +12,7 @@ use crate::model::ids::RegionId;
 use crate::model::placement::SYSTEM_PARTITION;
 use crate::region::client::NodeClient;
 use crate::region::dropping::ReplicaDropper;
+use crate::region::lost_quorum::QuorumRecovery;
 use crate::region::membership::Membership;
 use crate::region::node_health::HealthPoller;
 use crate::region::pauses::PauseSync;
@@ -51,6 +52,7 @@ pub struct RaftHandles {
     pub reads: Arc<ReadIndex>,
     pub writes: Arc<LeaderWrites>,
     pub membership: Arc<Membership>,
+    pub recovery: Arc<QuorumRecovery>,
 }
 
 /// The owner of the activities that keep a node's groups running. Dropping it cancels the

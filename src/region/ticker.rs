@@ -48,6 +48,7 @@ impl Worker for Ticker {
         }
         self.leaders.resume_restarted_partitions();
         self.leaders.publish_spare_replicas();
+        self.membership.check_fence();
         self.rounds += 1;
         if self.rounds.is_multiple_of(MEMBERSHIP_ROUNDS) {
             let membership = Arc::clone(&self.membership);

@@ -138,3 +138,27 @@ pub(super) fn needed_by(store: &dyn Store, chunk: &ChunkId) -> Result<Option<Row
     })?;
     needed
 }
+
+/// Returns up to `limit` rows that reference the chunk directly or through a manifest.
+pub(super) fn all_needed_by(
+    store: &dyn Store,
+    chunk: &ChunkId,
+    limit: usize,
+) -> Result<Vec<RowKey>, StoreError> {
+    let (mut rows, mut pending) = (Vec::new(), vec![*chunk]);
+    while let Some(next) = pending.pop() {
+        visit_referrers(store, &next, |referrer, _| {
+            match referrer {
+                _ if rows.len() == limit => return ControlFlow::Break(()),
+                Some(Referrer::Row(row)) => rows.push(row),
+                // Manifests are not nested, and each also lists itself.
+                Some(Referrer::Manifest(manifest)) if next == *chunk && manifest != next => {
+                    pending.push(manifest)
+                }
+                _ => {}
+            }
+            ControlFlow::Continue(())
+        })?;
+    }
+    Ok(rows)
+}

@@ -3,8 +3,8 @@
 //!
 //! Implements the ports in [`crate::ports::store`] and [`crate::ports::chunks`]. Keys and values
 //! are opaque here; `wire` and `model` define their meaning. The exceptions are [`partition`],
-//! [`group_split`], and [`NodeChunks`] and [`verify_chunks`](fn@verify_chunks), which track chunk
-//! references.
+//! [`group_split`], [`group_rebuild`], and [`NodeChunks`] and [`verify_chunks`](fn@verify_chunks),
+//! which track chunk references.
 
 mod chunk_references;
 pub mod chunk_sweeps;
@@ -13,6 +13,7 @@ mod commit_queue;
 mod committer;
 mod database;
 mod disk_reserve;
+pub mod group_rebuild;
 pub mod group_split;
 mod identity;
 #[cfg(any(test, feature = "testing"))]

@@ -385,6 +385,7 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
     );
     assert_eq!(chunks.without_owner, 1);
     assert_eq!(chunks.unused.examples, [unused.to_string()]);
+    assert_eq!(chunks.incomplete.len(), 1);
     let needed = format!("object photos/k1 needs {absent}");
     assert_eq!((chunks.missing.count, chunks.missing.examples), (1, vec![needed]));
 
@@ -399,6 +400,12 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
     std::fs::remove_dir_all(data.path().join("chunks")).unwrap();
     let (chunks, _) = verify();
     assert_eq!((chunks.corrupt.count, chunks.missing.count), (3, 1));
+    // Every object that shares a missing or corrupt chunk is named.
+    fixture.set_referenced(2, &[absent], true);
+    fixture.set_referenced(3, &[present], true);
+    let incomplete = verify().0.incomplete;
+    let keys = incomplete.iter().map(|row| row.record.key.as_str());
+    assert!(keys.eq(["k1", "k2", "k3"]), "{incomplete:?}");
 }
 
 /// Shared state for clients that briefly reference chunks while the clock advances and garbage

@@ -1,5 +1,6 @@
 //! Checks a stopped node's chunks against their references, for `atoll verify`.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,8 +8,12 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::model::hlc::WallTime;
+use crate::model::object::ChunkId;
+use crate::model::record::{RecordType, RowId};
 use crate::ports::store::{Family, Store, StoreError};
-use crate::storage::chunk_references::{ReferenceStatus, needed_by, reference_key, referenced_after};
+use crate::storage::chunk_references::{
+    ReferenceStatus, all_needed_by, needed_by, reference_key, referenced_after,
+};
 use crate::storage::chunks::check_chunks;
 use crate::wire::keys::chunks as keys;
 use crate::wire::keys::references::Referrer;
@@ -17,6 +22,9 @@ use crate::wire::manifest;
 /// Maximum number of example chunks reported for each kind of problem. Further occurrences usually
 /// have the same cause.
 const EXAMPLES_MAX: usize = 10;
+/// Maximum number of incomplete object versions reported, which bounds the report to about 20 MiB.
+/// The check of a running cluster has no limit.
+const INCOMPLETE_MAX: usize = 10_000;
 
 /// The number of chunks affected by one kind of problem, with details for the first few chunks.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
@@ -49,6 +57,28 @@ pub struct VerifiedChunks {
     pub without_owner: u64,
     /// Unreferenced chunks that are overdue for garbage collection.
     pub unused: ChunkExamples,
+    /// Object versions that need a missing or corrupt chunk.
+    pub incomplete: BTreeSet<RowId>,
+    /// Whether `incomplete` was truncated.
+    pub has_more_incomplete: bool,
+}
+
+impl VerifiedChunks {
+    /// Records the object versions that need `chunk`, which may be shared through deduplication.
+    fn add_incomplete(&mut self, store: &dyn Store, chunk: &ChunkId) -> Result<(), StoreError> {
+        if self.has_more_incomplete {
+            return Ok(());
+        }
+        let rows = all_needed_by(store, chunk, INCOMPLETE_MAX + 1)?
+            .into_iter()
+            .map(|key| key.row);
+        self.incomplete
+            .extend(rows.filter(|row| row.record.record_type == RecordType::Object));
+        while self.incomplete.len() > INCOMPLETE_MAX {
+            self.has_more_incomplete = self.incomplete.pop_last().is_some();
+        }
+        Ok(())
+    }
 }
 
 /// Verifies all chunks and chunk references in a data directory. Returns a summary of the corrupt,
@@ -73,6 +103,9 @@ pub fn verify_chunks(
         if put_at.plus(unused_for) <= now && !status.is_used && status.is_unused_for(unused_for, now) {
             chunks.unused.add(id.to_string());
         }
+        if read.is_err() {
+            chunks.add_incomplete(store.as_ref(), &id)?;
+        }
         let bytes = read.unwrap_or_else(|error| {
             chunks.corrupt.add(error.to_string());
             None
@@ -92,22 +125,23 @@ pub fn verify_chunks(
         Ok(())
     })?;
     miscounted.into_iter().for_each(report);
-    chunks.missing = missing_chunks(store.as_ref())?;
+    find_missing(store.as_ref(), &mut chunks)?;
     Ok(chunks)
 }
 
-fn missing_chunks(store: &dyn Store) -> Result<ChunkExamples, StoreError> {
-    let (mut missing, mut after) = (ChunkExamples::default(), None);
+fn find_missing(store: &dyn Store, chunks: &mut VerifiedChunks) -> Result<(), StoreError> {
+    let mut after = None;
     loop {
         let (referenced, has_more) = referenced_after(store, after)?;
         for chunk in referenced.keys() {
             let is_stored = store.get(Family::Chunks, &keys::chunk(chunk))?.is_some();
             if !is_stored && let Some(key) = needed_by(store, chunk)? {
-                missing.add(format!("{} needs {chunk}", key.row.record));
+                chunks.missing.add(format!("{} needs {chunk}", key.row.record));
+                chunks.add_incomplete(store, chunk)?;
             }
         }
         if !has_more {
-            return Ok(missing);
+            return Ok(());
         }
         after = referenced.last_key_value().map(|(chunk, _)| *chunk);
     }

@@ -53,6 +53,8 @@ pub struct GroupCounts {
     pub snapshots_received: Counter,
     /// Diverged replicas that were dropped before the leader could merge their changes.
     pub discarded_replicas: Counter,
+    /// Groups that were rebuilt on this node after losing their quorum.
+    pub rebuilds: Counter,
 }
 
 /// Conflict counters by type of resolution.

@@ -4,6 +4,7 @@
 //! This module spawns no tasks and sends no messages. Locks are held briefly and never across an
 //! await.
 
+pub mod fenced_nodes;
 pub mod group_table;
 pub mod identity;
 pub mod link;

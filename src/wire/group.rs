@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::model::consensus::lost_quorum::Rebuild;
 use crate::model::consensus::recovery::ReplicaReport;
 use crate::model::consensus::{ChangeNodeError, Epoch, GroupId, MemberId, Members, NodeChange};
 use crate::model::entry::Entry;
@@ -133,6 +134,19 @@ pub enum GroupRequest {
         vote: StoredVote,
         snapshot: GroupSnapshot,
     },
+    /// From the node that coordinates `atoll node recover`: execute one step.
+    Recover(RecoveryStep),
+}
+
+/// A step of the recovery from a lost quorum.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RecoveryStep {
+    /// To every survivor: permanently reject these members.
+    Fence(BTreeSet<MemberId>),
+    /// To the leader of the region group: change the roles of these members.
+    AssignRoles(Members),
+    /// To the survivor with the best replica of a group: become the group's only voter.
+    Rebuild(GroupId, Rebuild),
 }
 
 /// Describes a snapshot of a Raft group. The partitions are transferred separately.
@@ -284,6 +298,8 @@ pub enum GroupResponse {
     /// Response to `FinishSnapshot`, or to an earlier step if the snapshot is unnecessary or the
     /// leader is deposed. Carries the responder's current vote.
     SnapshotFinished(StoredVote),
+    /// Response to `Recover`: success once the step is durable, or a human-readable error.
+    Recovered(Result<(), String>),
 }
 
 /// The payload of a Raft entry proposed by a leader.
@@ -351,6 +367,7 @@ impl GroupRequest {
             | Self::Groups(_)
             | Self::Health
             | Self::Survey(_)
+            | Self::Recover(_)
             | Self::Salvage { .. }
             | Self::LocalThrough => None,
         }

@@ -100,6 +100,7 @@ fn requests_round_trip() {
         GroupRequest::Groups([GROUP].into()),
         GroupRequest::Health,
         GroupRequest::LocalThrough,
+        GroupRequest::Recover(RecoveryStep::Fence([member()].into())),
     ] {
         let bytes = request.encode();
         assert_eq!(GroupRequest::decode(&bytes).unwrap(), request);
@@ -183,6 +184,7 @@ fn responses_round_trip() {
         GroupResponse::HomeDrained(vector()),
         GroupResponse::CommittedResent,
         GroupResponse::Starting,
+        GroupResponse::Recovered(Err("why".to_owned())),
         GroupResponse::Groups(vec![LedGroup {
             group: GROUP,
             vote: vote(),

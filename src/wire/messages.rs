@@ -3,6 +3,7 @@
 //! The tables in docs/internals/replication.md list each message's response, stream and
 //! purpose. Variant order is part of the wire format, so only append new variants.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -329,6 +330,9 @@ pub enum Message {
     },
     /// A `StreamRequest` was not executed because the node's partitions have not started yet.
     Starting,
+    /// The members of the sender's region that were declared lost. Sent on its own request stream.
+    /// The receiver responds with [`Message::ResponseEnd`] once it has stored them.
+    Fenced(BTreeSet<MemberId>),
 }
 
 impl Message {

@@ -2,7 +2,7 @@
 //! the fuzz corpus (`tests/fuzz`).
 //!
 //! - [`keys`]: typed storage keys, one module per key family.
-//! - [`values`], [`raft`], [`bootstrap`], [`pauses`], [`chunks`]: stored values.
+//! - [`values`], [`raft`], [`bootstrap`], [`pauses`], [`fenced`], [`chunks`]: stored values.
 //! - [`manifest`]: chunks that list other chunks.
 //! - [`messages`], `batch`, [`heartbeat`]: messages between nodes.
 //! - [`group`], [`snapshot`]: Raft group RPCs and partition snapshots.
@@ -18,6 +18,7 @@ pub mod batch;
 pub mod bootstrap;
 pub mod chunks;
 pub mod codec;
+pub mod fenced;
 pub mod group;
 pub mod heartbeat;
 pub mod idempotency;

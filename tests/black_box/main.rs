@@ -36,6 +36,7 @@ mod keys;
 mod levels;
 mod logins;
 mod lost_disks;
+mod lost_quorum;
 mod metrics;
 mod multi_node_homes;
 mod nodes;

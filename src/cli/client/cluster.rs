@@ -11,7 +11,9 @@ use crate::api::v1::cluster::audit::AuditHeads;
 use crate::api::v1::cluster::configuration::Configuration;
 use crate::api::v1::cluster::digest::Digest;
 use crate::api::v1::cluster::keys::AccessKeys;
+use crate::api::v1::cluster::missing_objects::MissingObjectPage;
 use crate::api::v1::cluster::nodes::Nodes;
+use crate::api::v1::cluster::recovery::Recovery;
 use crate::api::v1::cluster::scrub::Scrub;
 use crate::api::v1::cluster::workers::Workers;
 use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
@@ -201,6 +203,31 @@ impl Client {
         let operation = || format!("{action} node {node}");
         self.send(Request::new(Method::POST, path), &operation).await?;
         Ok(())
+    }
+
+    /// Plans the recovery from the loss of nodes, and executes the plan if `is_confirmed` is set.
+    pub(crate) async fn recover_nodes(
+        &self,
+        lost: &[NodeId],
+        is_confirmed: bool,
+    ) -> Result<WithRawJson<Recovery>, ClientError> {
+        let lost: Vec<&str> = lost.iter().map(NodeId::as_str).collect();
+        let path = RequestPath::new("/v1/cluster/nodes/recover")
+            .query("lost", &lost.join(","))
+            .query_optional("confirm", is_confirmed.then_some("true"));
+        self.request_json(Method::POST, path, "recover the region").await
+    }
+
+    /// Checks the data of the next page of object versions.
+    pub(crate) async fn missing_objects(
+        &self,
+        after: Option<&str>,
+    ) -> Result<MissingObjectPage, ClientError> {
+        let path = RequestPath::new("/v1/cluster/missing-objects").query_optional("after", after);
+        let (_, page) = self
+            .request_json(Method::GET, path, "check the data of objects")
+            .await?;
+        Ok(page)
     }
 
     /// Returns the status of the connected node, or of a node in `region`.

@@ -1,4 +1,5 @@
-//! `atoll verify`: checks the data directory of a stopped node.
+//! `atoll verify`: checks the data directory of a stopped node, or the objects of a running
+//! cluster.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,9 +8,13 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
+use crate::cli::connection::ConnectionArgs;
 use crate::cli::error::CliError;
 use crate::cli::node::fail;
 use crate::cli::output::print_line;
+use crate::cli::{client_command, missing_objects};
+use crate::model::ids::SubKey;
+use crate::model::record::RowId;
 use crate::node::init_telemetry;
 use crate::node::verify::{VerifyReport, verify};
 use crate::storage::permissions;
@@ -17,33 +22,41 @@ use crate::storage::permissions;
 /// Arguments of `atoll verify`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Reads all data and checks that rows decode, digests match a full scan, the listing index matches the rows, logs have no gaps, and object chunks are intact. Exits with 0 if all checks pass and 1 otherwise. The node must be stopped.
+    after_help = "Without --data, checks every object version in the region of --endpoint, and lists the versions whose data is on no node of any region. A version is reported as unknown instead of lost if a node is unreachable. Exits with 0 if all data exists and 1 otherwise.
 
-Chunks that the node has yet to fetch or remove are reported, but count as errors only with --strict.
+With --data, reads all data and checks that rows decode, digests match a full scan, the listing index matches the rows, logs have no gaps, and object chunks are intact. Exits with 0 if all checks pass and 1 otherwise. The node must be stopped.
 
-Example:
+Chunks that the node has yet to fetch or remove are reported, but count as errors only with --strict. Objects with missing or corrupt chunks are listed by bucket, key and version.
+
+Examples:
+  atoll verify --endpoint http://127.0.0.1:8101
   atoll verify --data .atoll/us-east-1"
 )]
 pub(crate) struct VerifyArgs {
     /// Data directory of a stopped node
     #[arg(long, value_name = "DIR")]
-    data: PathBuf,
+    data: Option<PathBuf>,
     /// Treat missing and unused chunks as errors
     ///
     /// Use this if `atoll status` reported no missing chunks before the node was stopped, and the
     /// node ran for longer than the grace period for unused chunks.
-    #[arg(long)]
+    #[arg(long, requires = "data")]
     strict: bool,
     /// Grace period for unused chunks: `garbage_grace_ms` in regions.toml
-    #[arg(long, value_name = "MS", default_value_t = 86_400_000)]
+    #[arg(long, value_name = "MS", default_value_t = 86_400_000, requires = "data")]
     garbage_grace_ms: u64,
 }
 
 impl VerifyArgs {
-    /// Verifies the data directory, prints the report and returns the exit code.
-    pub(crate) fn run(self, as_json: bool) -> ExitCode {
+    /// Verifies the data directory or the cluster, prints the report and returns the exit code.
+    pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
+        let Some(data) = &self.data else {
+            return client_command::run(connection, async |context| {
+                Box::pin(missing_objects::run(context)).await
+            });
+        };
         permissions::create_private_files();
-        if let Err(error) = permissions::check_owner(&self.data) {
+        if let Err(error) = permissions::check_owner(data) {
             return fail(&error);
         }
         let _logs = init_telemetry(false);
@@ -53,12 +66,12 @@ impl VerifyArgs {
         }
         bar.enable_steady_tick(Duration::from_millis(200));
         let grace = Duration::from_millis(self.garbage_grace_ms);
-        let result = verify(&self.data, grace, |partition| {
+        let result = verify(data, grace, |partition| {
             bar.set_position(u64::from(partition.0));
         });
         bar.finish_and_clear();
         match result {
-            Ok(report) => show(&report, self.strict, as_json),
+            Ok(report) => show(&report, self.strict, connection.json),
             Err(error) => fail(&error),
         }
     }
@@ -73,6 +86,10 @@ fn show(report: &VerifyReport, is_strict: bool, as_json: bool) -> ExitCode {
             "rows": report.rows, "records": report.records, "log_entries": report.log_entries, "chunks": chunks.stored,
             "corrupt_chunks": chunks.corrupt, "missing_chunks": chunks.missing, "unused_chunks": chunks.unused,
             "chunks_without_owner": chunks.without_owner,
+            "incomplete_objects": incomplete_objects(report).map(|(bucket, key, version)| {
+                serde_json::json!({"bucket": bucket, "key": key, "version": version})
+            }).collect::<Vec<_>>(),
+            "incomplete_objects_truncated": chunks.has_more_incomplete,
             "ok": passed, "findings": report.findings,
         })
         .to_string()
@@ -85,6 +102,14 @@ fn show(report: &VerifyReport, is_strict: bool, as_json: bool) -> ExitCode {
         _ if passed => ExitCode::SUCCESS,
         _ => ExitCode::FAILURE,
     }
+}
+
+/// Returns the bucket, key and version of each object that has missing or corrupt chunks.
+fn incomplete_objects(report: &VerifyReport) -> impl Iterator<Item = (&str, &str, &str)> {
+    report.chunks.incomplete.iter().map(|RowId { record, sub_key }| {
+        let version = sub_key.as_ref().map_or("", SubKey::as_str);
+        (record.namespace.as_str(), record.key.as_str(), version)
+    })
 }
 
 fn describe(report: &VerifyReport, is_strict: bool) -> String {
@@ -120,6 +145,15 @@ fn describe(report: &VerifyReport, is_strict: bool) -> String {
         for example in &found.examples {
             text.push_str(&format!("  {example}\n"));
         }
+    }
+    if !chunks.incomplete.is_empty() {
+        text.push_str("objects with incomplete data on this node (run `atoll verify` without --data to check all nodes):\n");
+    }
+    for (bucket, key, version) in incomplete_objects(report) {
+        text.push_str(&format!("  {}\n", missing_objects::name(bucket, key, version)));
+    }
+    if chunks.has_more_incomplete {
+        text.push_str("  further objects omitted\n");
     }
     text.push_str(if report.passed(is_strict) {
         "verification passed"

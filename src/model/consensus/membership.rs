@@ -75,7 +75,7 @@ pub enum ChangeNodeError {
     /// The node is not a member of the region.
     #[error("{0} is not a member of this region: run `atoll node list` to see the members")]
     NotAMember(NodeId),
-    /// No connection to the node has been established.
+    /// The node does not respond.
     #[error("{0} is unreachable: start it with the same regions.toml as the other nodes, then try again")]
     Unreachable(NodeId),
     /// The node has a different data directory than the existing member with the same name.

@@ -17,6 +17,7 @@
 //! - [`proposals`]: resolution of proposals with an unknown outcome.
 //! - [`recovery`]: how a restarted node rejoins a group, given that its disk may have been rolled
 //!   back.
+//! - [`lost_quorum`]: how groups are rebuilt after the permanent loss of a majority.
 //! - [`homes`]: in-flight writes that require this region to be the home region.
 
 pub mod bootstrap;
@@ -30,6 +31,7 @@ pub mod factor;
 pub mod homes;
 pub mod layout;
 pub mod liveness;
+pub mod lost_quorum;
 pub mod member;
 pub mod membership;
 pub mod placement;

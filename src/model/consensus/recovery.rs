@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::model::consensus::member::MemberId;
+use crate::model::consensus::membership::Members;
 use crate::model::ids::Incarnation;
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 
@@ -34,7 +35,7 @@ pub const REQUIRED_LOG_TIMEOUT_MS: u64 = 5000;
 /// date.
 pub type LogPosition = (Term, RaftNodeId, RaftIndex);
 
-/// The Raft state of one replica, as reported to a recovering node.
+/// The Raft state of one replica, as reported to a recovering node or to `atoll node recover`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaReport {
     /// Term and candidate of the replica's latest vote.
@@ -50,6 +51,34 @@ pub struct ReplicaReport {
     /// Whether the replica has finished its own recovery. If so, this report accounts for all of
     /// its earlier votes and log entries.
     pub is_recovered: bool,
+    /// The last entry that is known to be committed.
+    pub committed: Option<LogPosition>,
+    /// End of the log of a replica that the node has dropped. The node never votes for a candidate
+    /// whose log ends earlier.
+    pub dropped_log: Option<LogPosition>,
+    /// Whether an interrupted snapshot has left a partition ahead of the log.
+    pub is_ahead_of_log: bool,
+    /// All voters and learners.
+    pub members: Members,
+}
+
+/// An empty replica.
+#[cfg(test)]
+impl Default for ReplicaReport {
+    fn default() -> Self {
+        Self {
+            vote: Default::default(),
+            last_log: None,
+            required_log: None,
+            voters: Vec::new(),
+            last_incarnation: Incarnation::FIRST,
+            is_recovered: true,
+            committed: None,
+            dropped_log: None,
+            is_ahead_of_log: false,
+            members: Members::new(),
+        }
+    }
 }
 
 /// The state that a node adopts to finish its recovery.
@@ -191,6 +220,7 @@ mod tests {
             voters: vec![voters.split(' ').map(member).collect()],
             last_incarnation: Incarnation(100),
             is_recovered,
+            ..ReplicaReport::default()
         }
     }
 

@@ -4,6 +4,7 @@
 mod forwarding;
 mod isolation;
 mod log;
+mod lost_quorum;
 mod splits;
 
 use futures_util::future::join_all;

@@ -11,7 +11,7 @@ use crate::config::ClusterConfig;
 use crate::model::limits;
 use crate::node::wiring::coordinator::Coordinator;
 use crate::node::wiring::handles::Handles;
-use crate::objects::Objects;
+use crate::objects::{MissingObjects, Objects};
 
 #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
 pub(crate) fn build(
@@ -60,6 +60,7 @@ pub(crate) fn build(
         access_keys: Arc::clone(&coordinator.access_keys),
         audit_heads: Arc::clone(&coordinator.audit_heads),
         inspector: Arc::clone(&coordinator.inspector),
+        missing_objects: MissingObjects(objects.clone()),
         node_admin: Arc::clone(&coordinator.node_admin),
         replication_admin: Arc::clone(&coordinator.replication_admin),
     };

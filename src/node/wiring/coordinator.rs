@@ -150,7 +150,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let audit_heads = component!(AuditHeads: node.{identity, clock, database}, replicas, iam);
     let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor);
     let inspector = component!(Inspector: node.{identity, status}, credentials, executor);
-    let node_admin = component!(NodeAdmin: node.{identity, local_replica}, raft, configuration);
+    let node_admin = component!(NodeAdmin: node.{identity, local_replica, peers}, raft, configuration);
     let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub});
     let local_chunks = component!(LocalChunks:
         node.{identity, clock, chunks, peers, groups, partitions, admissions, quotas, violations});

@@ -18,6 +18,7 @@ use crate::ports::store::Family;
 use crate::region::{GroupTasks, RaftParts};
 use crate::storage::group_split::read_split_level;
 use crate::storage::partition::ReadError;
+use crate::topology::fenced_nodes::FencedNodes;
 use crate::wire::keys::meta;
 use crate::wire::raft::decode_timestamp;
 
@@ -27,6 +28,7 @@ pub(crate) fn build(
     node: &Handles,
     partitions: &Arc<[PartitionHandle]>,
     peers: &Peers,
+    fenced: &Arc<FencedNodes>,
     ports: &NodePorts,
 ) -> Result<Option<GroupTasks>, StartError> {
     let Some(membership) = &node.membership else {
@@ -69,6 +71,8 @@ pub(crate) fn build(
         entropy: Arc::clone(&node.entropy),
         nodes: Arc::clone(&node.nodes),
         groups: Arc::clone(&node.groups),
+        peers: Arc::clone(&node.peers),
+        fenced: Arc::clone(fenced),
         pauses: Arc::clone(&node.pauses),
         salvage: Arc::clone(&node.salvage),
         quotas: Arc::clone(&node.quotas),

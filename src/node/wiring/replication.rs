@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::node::start_error::{StartError, with_component};
 use crate::node::wiring::handles::Handles;
 use crate::partition::PartitionHandle;
+use crate::peers::fencing::Fencing;
 use crate::peers::fetch_rows::RowFetcher;
 use crate::peers::serve_rows::RowServer;
 use crate::peers::{PeerSet, Peers};
@@ -13,6 +14,7 @@ use crate::replication::{
     CommitReceiver, HeartbeatReceiver, Links, QueryServer, ReplicaIdCheck, Resyncer, RowImporter, Surveyor,
 };
 use crate::supervision::Supervisor;
+use crate::topology::fenced_nodes::FencedNodes;
 
 /// Starts one shipper for each node of each peer region.
 pub(crate) async fn start_shippers(
@@ -52,13 +54,14 @@ pub(crate) fn shipper_shared(node: &Handles, handles: &Arc<[PartitionHandle]>) -
 /// Starts dialing and accepting the nodes of other regions.
 pub(crate) fn connect_regions(
     peers: &Peers,
+    fenced: &Arc<FencedNodes>,
     node: &Handles,
     handles: &Arc<[PartitionHandle]>,
     shippers: Arc<[ShipperHandle]>,
 ) {
     peers.connect_regions(PeerSet {
         targets: node.peers.links().map(|link| link.target().clone()).collect(),
-        service: Arc::new(links(node, handles, shippers)),
+        service: Fencing::wrap(Arc::new(links(node, handles, shippers)), fenced),
     });
 }
 

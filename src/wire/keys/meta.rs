@@ -46,6 +46,14 @@ pub fn expelled() -> [u8; 1] {
     [EXPELLED_TAG]
 }
 
+const FENCED_TAG: u8 = 0x10;
+
+/// Returns the key of the nodes, in any region, that were declared lost.
+#[must_use]
+pub fn fenced() -> [u8; 1] {
+    [FENCED_TAG]
+}
+
 /// Key tag for this node's most recently accepted version of each access key.
 const ACCEPTED_KEY_TAG: u8 = 0x09;
 
@@ -170,6 +178,7 @@ mod tests {
         assert!(decode_paused_link(b"\x04EU").is_err());
         assert_eq!(closed_timestamp_floor(), [6]);
         assert_eq!(expelled(), [8]);
+        assert_eq!(fenced(), [0x10]);
         assert_eq!(split_level(), [11]);
         let id = AccessKeyId::new(0x1f << 48);
         assert_eq!(accepted_key(id), b"\x090000000000000000001f");

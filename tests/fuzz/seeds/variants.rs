@@ -93,6 +93,7 @@ fn messages() -> Vec<Seed> {
             leaves: vec![(LeafId(5), 7)],
         },
         Message::Starting,
+        Message::Fenced([member("n1", 1)].into()),
     ];
     // Two incarnations of the same node cannot both be members.
     let invalid = Message::Bootstrap(BootstrapResponse {

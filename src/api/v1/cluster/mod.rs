@@ -8,7 +8,9 @@ pub(crate) mod configuration;
 mod conflicts;
 pub(crate) mod digest;
 pub(crate) mod keys;
+pub(crate) mod missing_objects;
 pub(crate) mod nodes;
+pub(crate) mod recovery;
 mod remote_region;
 pub(crate) mod scrub;
 mod status;
@@ -63,6 +65,30 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "The region to treat as authoritative if regions disagree",
     )])
     .responses(202, "The scrub has started", json::<scrub::Scrub>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/missing-objects",
+        "Checks a page of this region's object versions, and lists the versions whose data is on \
+         no reachable node of any region. A page can be empty even if more pages follow.",
+        Handler::Operators("object.verify", |api, http| {
+            Box::pin(missing_objects::list(api, http))
+        }),
+    )
+    .query(&[
+        Text(
+            "after",
+            "Pagination cursor: the `next` value of the previous page",
+        ),
+        Number(
+            "limit",
+            "Maximum number of versions to check. Defaults to 1000, which is also the cap",
+        ),
+    ])
+    .responses(
+        200,
+        "The affected versions",
+        json::<missing_objects::MissingObjectPage>(),
+    ),
     Endpoint::new(
         Get,
         "/v1/cluster/workers",
@@ -139,6 +165,21 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "The change is committed, or was already in effect",
         Content::Empty,
     ),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/nodes/recover",
+        "Rebuilds the Raft groups of this region that have permanently lost their quorum, and \
+         fences and removes the lost nodes. Acknowledged writes can be lost. Safe to repeat.",
+        Handler::Operators("node.recover", |api, http| Box::pin(recovery::recover(api, http))),
+    )
+    .query(&[
+        Text("lost", "Comma-separated names of all lost nodes"),
+        Text(
+            "confirm",
+            "If `true`, executes the recovery. Otherwise, only returns the plan",
+        ),
+    ])
+    .responses(200, "The plan", json::<recovery::Recovery>()),
     Endpoint::new(
         Post,
         "/v1/cluster/links/{region}/pause",

@@ -1,0 +1,97 @@
+//! The endpoint that recovers a region from a lost quorum (decision 0067).
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::responses;
+use crate::api::state::ClusterApi;
+use crate::model::consensus::lost_quorum::GroupRecovery;
+use crate::model::ids::NodeId;
+
+/// The plan for recovering a region from the loss of nodes.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Recovery {
+    /// Region name.
+    pub(crate) region: String,
+    /// Whether the plan was executed. Elections, resyncs and the removal of the lost nodes then
+    /// continue in the background.
+    pub(crate) executed: bool,
+    /// The nodes that are fenced and removed.
+    pub(crate) lost: Vec<String>,
+    /// The remaining members.
+    pub(crate) survivors: Vec<String>,
+    /// The Raft groups that are rebuilt. All other groups have a quorum and lose no writes.
+    pub(crate) groups: Vec<RecoveredGroup>,
+    /// Connected regions, which supply the changes that the survivors are missing.
+    pub(crate) reachable_regions: Vec<String>,
+    /// Regions that supply missing changes only once they are reachable.
+    pub(crate) unreachable_regions: Vec<String>,
+}
+
+/// The recovery of one Raft group.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RecoveredGroup {
+    /// First partition of the range.
+    pub(crate) first_partition: u16,
+    /// Last partition of the range, inclusive.
+    pub(crate) last_partition: u16,
+    /// The voters before the recovery. Empty if no replica survives.
+    pub(crate) voters: Vec<String>,
+    /// The survivor on which the group is rebuilt.
+    pub(crate) source: String,
+    /// `only_replica`, `longest_log`, `partial_replica` (from an interrupted snapshot) or
+    /// `no_replica` (the group restarts empty and resyncs from other regions).
+    pub(crate) reason: String,
+    /// Number of Raft entries on the source that are discarded because they are not known to be
+    /// committed.
+    pub(crate) discarded_entries: u64,
+}
+
+impl From<GroupRecovery> for RecoveredGroup {
+    fn from(plan: GroupRecovery) -> Self {
+        Self {
+            first_partition: plan.group.first.0,
+            last_partition: plan.group.last.0,
+            voters: plan.voters.iter().map(ToString::to_string).collect(),
+            source: plan.source.node.to_string(),
+            reason: <&str>::from(plan.basis).to_owned(),
+            discarded_entries: plan.discarded_entries,
+        }
+    }
+}
+
+pub(super) async fn recover(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let names = http.query.text("lost").unwrap_or_default().split(',');
+    let lost: Result<BTreeSet<NodeId>, _> = names.map(str::parse).collect();
+    let lost = lost.map_err(|error| {
+        Problem::invalid(format!(
+            "the query parameter \"lost\" must list node names, separated by commas: {error}"
+        ))
+    })?;
+    let executed = http.query.flag("confirm")?;
+    let plan = api.node_admin.recover(&lost, !executed).await?;
+    let others = api.node_admin.other_regions();
+    let regions = |is_wanted: bool| {
+        let selected = others
+            .iter()
+            .filter(|(_, is_reachable)| *is_reachable == is_wanted);
+        selected.map(|(region, _)| region.to_string()).collect()
+    };
+    Ok(responses::json(&Recovery {
+        region: api.identity.region.to_string(),
+        executed,
+        lost: lost.iter().map(ToString::to_string).collect(),
+        survivors: plan
+            .survivors
+            .iter()
+            .map(|member| member.node.to_string())
+            .collect(),
+        groups: plan.groups.into_iter().map(RecoveredGroup::from).collect(),
+        reachable_regions: regions(true),
+        unreachable_regions: regions(false),
+    }))
+}

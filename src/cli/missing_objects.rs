@@ -1,0 +1,67 @@
+//! `atoll verify` against a running cluster: lists the object versions whose data no node has.
+
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressStyle};
+
+use crate::api::v1::cluster::missing_objects::MissingVersion;
+use crate::cli::client::Client;
+use crate::cli::client_command::Context;
+use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::pages::Pages;
+use crate::cli::text;
+
+/// Client-side timeout for one page. A page contains at least one object, which can have millions
+/// of chunks.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Prints one line or JSON object per affected version, and a summary on stderr.
+pub(super) async fn run(context: &mut Context) -> Result<Outcome, CliError> {
+    let endpoint = context.connection.nodes().swap_remove(0);
+    let client = Client::with_timeout(endpoint, &context.connection.options, PAGE_TIMEOUT)?;
+    let bar = ProgressBar::new_spinner();
+    if let Ok(style) = ProgressStyle::with_template("{spinner} {human_pos} versions checked, {elapsed}") {
+        bar.set_style(style);
+    }
+    let (mut pages, mut checked, mut lost, mut unknown) = (Pages::new(None, None), 0, 0, 0);
+    while let Some(query) = pages.query() {
+        let page = client.missing_objects(query.after).await?;
+        for object in &page.objects {
+            match object.unreachable.is_empty() {
+                true => lost += 1,
+                false => unknown += 1,
+            }
+            bar.suspend(|| {
+                context.show(object, &describe(object))?;
+                context.output.flush()
+            })?;
+        }
+        checked += page.checked;
+        bar.set_position(checked);
+        pages.advance(page.objects.len(), page.next)?;
+    }
+    bar.finish_and_clear();
+    note(&format!(
+        "checked {}: {} lost, {} unknown",
+        text::plural(checked, "object version"),
+        text::count(lost),
+        text::count(unknown)
+    ));
+    Ok(Outcome::from(lost + unknown == 0))
+}
+
+/// Formats the name of an object version.
+pub(super) fn name(bucket: &str, key: &str, version: &str) -> String {
+    format!(
+        "bucket {bucket}, key \"{}\", version {version}",
+        text::escape(key)
+    )
+}
+
+fn describe(object: &MissingVersion) -> String {
+    let name = name(&object.bucket, &object.key, &object.version);
+    match object.unreachable.as_slice() {
+        [] => format!("LOST     {name}"),
+        nodes => format!("unknown  {name}: cannot reach {}", nodes.join(", ")),
+    }
+}

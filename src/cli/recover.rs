@@ -1,0 +1,231 @@
+//! `atoll node recover`: restores service in a region that has permanently lost a Raft quorum.
+
+use std::io::{self, IsTerminal as _};
+use std::time::Duration;
+
+use clap::Args;
+use comfy_table::{Cell, presets};
+
+use crate::api::v1::cluster::recovery::{RecoveredGroup, Recovery};
+use crate::cli::client::Client;
+use crate::cli::client_command::Context;
+use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::nodes::POLL_INTERVAL;
+use crate::cli::text;
+use crate::model::ids::NodeId;
+
+/// Client-side timeout for each request. Covers all steps of a recovery on slow disks.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Arguments of `node recover`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Prints a plan and prompts for confirmation. Each Raft group without a quorum is rebuilt from its best \
+     surviving replica, and missing changes are fetched from other regions. The lost nodes are fenced permanently, \
+     so use this command only if they cannot return. It is safe to repeat.
+
+Example:
+  atoll node recover us-east-2 us-east-3 --dry-run --endpoint http://127.0.0.1:8101"
+)]
+pub(crate) struct RecoverArgs {
+    /// Names of all lost nodes
+    #[arg(required = true, value_name = "NODE")]
+    lost: Vec<NodeId>,
+    /// Print the plan and change nothing
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Execute the plan without a confirmation prompt
+    #[arg(long)]
+    yes: bool,
+    /// Return once the groups are rebuilt, without waiting for their replicas
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// Runs `node recover`.
+pub(crate) async fn run(args: RecoverArgs, context: &mut Context) -> Result<Outcome, CliError> {
+    let endpoint = context.connection.nodes().swap_remove(0);
+    let client = Client::with_timeout(endpoint, &context.connection.options, REQUEST_TIMEOUT)?;
+    let (raw, plan) = client.recover_nodes(&args.lost, false).await?;
+    if args.dry_run {
+        context.show(&raw, &describe(&plan))?;
+        return Ok(Outcome::Success);
+    }
+    // With `--json`, stdout carries only the result.
+    match context.connection.json {
+        true => note(&describe(&plan)),
+        false => context.output.line(&describe(&plan))?,
+    }
+    context.output.flush()?;
+    if !args.yes {
+        confirm(&plan.region)?;
+    }
+    let (raw, executed) = client.recover_nodes(&args.lost, true).await?;
+    if !args.no_wait {
+        wait(&client, &executed).await?;
+    }
+    let summary = format!(
+        "rebuilt {} in region {}; missing data is fetched in the background\nnext, check the data \
+         with `atoll digest` and `atoll verify`, and add replacement nodes with `atoll node add`",
+        text::plural(executed.groups.len() as u64, "Raft group"),
+        executed.region
+    );
+    context.show(&raw, &summary)?;
+    Ok(Outcome::Success)
+}
+
+/// Fails unless the operator types the name of the region.
+fn confirm(region: &str) -> Result<(), CliError> {
+    let mut line = String::new();
+    if io::stdin().is_terminal() {
+        note(&format!(
+            "type the name of the region ({region}) to execute this plan:"
+        ));
+        let read = io::stdin().read_line(&mut line);
+        read.map_err(|source| CliError::io("read the confirmation", source))?;
+    }
+    match line.trim() == region {
+        true => Ok(()),
+        false => Err(CliError::Usage(
+            "the plan was not confirmed, so nothing was changed: pass --yes to execute it".to_owned(),
+        )),
+    }
+}
+
+/// Waits until the lost nodes are removed and every partition is served by its planned replicas.
+/// Prints progress while waiting.
+async fn wait(client: &Client, plan: &Recovery) -> Result<(), CliError> {
+    let mut last_reported = String::new();
+    loop {
+        let (_, nodes) = client.nodes().await?;
+        let leaving = nodes.nodes.iter().filter(|node| node.state == "leaving");
+        let leaving = leaving.filter(|node| plan.lost.contains(&node.node)).count();
+        let (_, status) = client.status(None).await?;
+        let leaderless = status.leaderless.iter().map(|group| group.partitions.len());
+        let leaderless: usize = leaderless.sum();
+        if nodes.settled == nodes.partitions && leaving == 0 && leaderless == 0 {
+            return Ok(());
+        }
+        let progress = format!(
+            "{} of {} partitions are settled and {leaderless} have no leader; {leaving} lost \
+             nodes are still members",
+            nodes.settled, nodes.partitions
+        );
+        if progress != last_reported {
+            note(&progress);
+            last_reported = progress;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn describe(plan: &Recovery) -> String {
+    let mut lines = vec![
+        format!("recovery plan for region {}", plan.region),
+        format!("lost nodes, to be fenced permanently: {}", plan.lost.join(", ")),
+        format!("surviving nodes: {}", plan.survivors.join(", ")),
+        String::new(),
+    ];
+    if plan.groups.is_empty() {
+        lines
+            .push("Every Raft group has a quorum, so no group is rebuilt and no writes are lost.".to_owned());
+        return lines.join("\n");
+    }
+    let header = [
+        "partitions",
+        "voters",
+        "rebuilt on",
+        "reason",
+        "discarded entries",
+    ];
+    let mut table = text::table(&header, 4..5);
+    table.load_preset(presets::NOTHING);
+    for group in &plan.groups {
+        table.add_row([
+            Cell::new(text::ranges(&partitions(group).collect::<Vec<_>>())),
+            Cell::new(group.voters.join(", ")),
+            Cell::new(&group.source),
+            Cell::new(group.reason.replace('_', " ")),
+            Cell::new(group.discarded_entries),
+        ]);
+    }
+    lines.extend([table.trim_fmt(), String::new()]);
+    lines.extend(losses(plan));
+    lines.join("\n")
+}
+
+fn partitions(group: &RecoveredGroup) -> impl Iterator<Item = u16> {
+    group.first_partition..=group.last_partition
+}
+
+/// Describes the data that may be lost.
+fn losses(plan: &Recovery) -> Vec<String> {
+    let is_empty =
+        |group: &&RecoveredGroup| ["no_replica", "partial_replica"].contains(&group.reason.as_str());
+    let empty: Vec<u16> = plan.groups.iter().filter(is_empty).flat_map(partitions).collect();
+    let regions = [plan.reachable_regions.as_slice(), &plan.unreachable_regions].concat();
+    let mut lines = vec![match regions.is_empty() {
+        true => "There is no other region. Writes and object data that reached only the lost nodes are lost."
+            .to_owned(),
+        false => format!(
+            "Missing writes and object data are fetched from {}.\nWrites that reached no other \
+             region are lost, unless the chosen replica has applied them.",
+            regions.join(", ")
+        ),
+    }];
+    if !empty.is_empty() {
+        let outcome = match regions.is_empty() {
+            true => "their data is PERMANENTLY LOST",
+            false => "they are unavailable until they have resynced",
+        };
+        lines.push(format!(
+            "WARNING: partitions {} have no complete replica, so {outcome}.",
+            text::ranges(&empty)
+        ));
+    }
+    if !plan.unreachable_regions.is_empty() {
+        lines.push(format!(
+            "WARNING: writes that only {} received are missing until the connection is restored.",
+            plan.unreachable_regions.join(", ")
+        ));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plan_names_the_sources_and_what_may_be_lost() {
+        let group = |first_partition, reason: &str| RecoveredGroup {
+            first_partition,
+            last_partition: first_partition + 6,
+            voters: vec!["eu-1".to_owned(), "eu-4".to_owned()],
+            source: "eu-1".to_owned(),
+            reason: reason.to_owned(),
+            discarded_entries: 2,
+        };
+        let mut plan = Recovery {
+            region: "eu".to_owned(),
+            executed: false,
+            lost: vec!["eu-4".to_owned(), "eu-5".to_owned()],
+            survivors: vec!["eu-1".to_owned()],
+            groups: vec![group(1, "only_replica"), group(8, "no_replica")],
+            reachable_regions: Vec::new(),
+            unreachable_regions: Vec::new(),
+        };
+        let text = describe(&plan);
+        assert!(text.contains("eu-1, eu-4  eu-1        only replica"), "{text}");
+        assert!(
+            text.contains("8-14 have no complete replica, so their data is PERMANENTLY"),
+            "{text}"
+        );
+        plan.unreachable_regions.push("us".to_owned());
+        let text = describe(&plan);
+        assert!(
+            text.contains("only us received") && !text.contains("PERMANENTLY"),
+            "{text}"
+        );
+    }
+}

@@ -1,0 +1,256 @@
+//! Finds the object versions whose data is on no node of any region, for `atoll verify`.
+//!
+//! The scan lists the versions of each bucket in this region, and looks up their chunks in the
+//! index of this node, then of this region, then of each other region. It reads no object data
+//! except manifests, so a corrupt chunk counts as present until a scrub has found it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::admission::Admission;
+use crate::coordinator::chunk_replicator::ChunkSource;
+use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
+use crate::model::errors::RegionError;
+use crate::model::ids::{Key, Namespace, NodeId, SubKey};
+use crate::model::limits;
+use crate::model::object::{ChunkId, ObjectBytes};
+use crate::model::placement::partition_of;
+use crate::model::request::{Action, Query, Request};
+use crate::model::results::{ListedObject, ObjectEntry, ObjectPage, QueryResult};
+use crate::model::session::Consistency;
+use crate::objects::service::Objects;
+
+/// Number of versions that are checked concurrently, which hides the latency of other nodes.
+const CONCURRENT_VERSIONS_MAX: usize = 16;
+/// Time after which a page ends early, so that large objects or slow nodes cause no client timeout.
+const PAGE_DURATION: Duration = Duration::from_secs(2);
+
+/// The position after which a scan continues.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ScanPosition {
+    bucket: Namespace,
+    /// The last checked entry, or `None` if the whole bucket has been checked.
+    entry: Option<ObjectPosition>,
+}
+
+/// An object version with at least one chunk that no responding node has.
+#[derive(Debug)]
+pub(crate) struct MissingObject {
+    pub(crate) bucket: Namespace,
+    pub(crate) key: Key,
+    pub(crate) version: SubKey,
+    pub(crate) size: u64,
+    pub(crate) is_current: bool,
+    /// Nodes that did not respond and may have the data. If there are none, the data is lost.
+    pub(crate) unreachable: BTreeSet<NodeId>,
+}
+
+/// The result of checking one page of versions.
+#[derive(Debug, Default)]
+pub(crate) struct ScannedPage {
+    pub(crate) missing: Vec<MissingObject>,
+    /// Number of checked versions, including delete markers.
+    pub(crate) checked: usize,
+    /// `None` once all buckets have been checked.
+    pub(crate) next: Option<ScanPosition>,
+}
+
+/// Scans the region's objects for missing data.
+pub(crate) struct MissingObjects(pub(crate) Objects);
+
+impl MissingObjects {
+    /// Checks up to `limit` versions of one bucket.
+    pub(crate) async fn scan(
+        &self,
+        after: Option<ScanPosition>,
+        limit: usize,
+        admission: &Admission,
+    ) -> Result<ScannedPage, RegionError> {
+        let deadline = Instant::now() + PAGE_DURATION;
+        let Some((bucket, after)) = self.resume(after, admission).await? else {
+            return Ok(ScannedPage::default());
+        };
+        let listing = self.list(&bucket, after, limit, admission).await?;
+        let (mut page, mut entry) = (ScannedPage::default(), listing.next);
+        for entries in listing.entries.chunks(CONCURRENT_VERSIONS_MAX) {
+            let checks: Vec<_> = entries
+                .iter()
+                .map(|entry| self.check(&bucket, entry, admission))
+                .collect();
+            for missing in join_all(checks).await {
+                page.missing.extend(missing?);
+            }
+            page.checked += entries.len();
+            if Instant::now() >= deadline {
+                entry = entries.last().map(|last| last.position.clone());
+                break;
+            }
+        }
+        page.next = Some(ScanPosition { bucket, entry });
+        Ok(page)
+    }
+
+    /// Returns the bucket to scan and the position in it, or `None` after the last bucket.
+    async fn resume(
+        &self,
+        after: Option<ScanPosition>,
+        admission: &Admission,
+    ) -> Result<Option<(Namespace, Option<ObjectPosition>)>, RegionError> {
+        let finished = match after {
+            Some(ScanPosition { bucket, entry: None }) => Some(bucket),
+            Some(ScanPosition { bucket, entry }) => return Ok(Some((bucket, entry))),
+            None => {
+                // A node with outdated settings would skip buckets and report success.
+                let (namespace, key) = (Namespace::system(), None);
+                self.read(&Namespace::system(), Query::Barrier { namespace, key }, admission)
+                    .await?;
+                None
+            }
+        };
+        let buckets = self.0.namespaces.buckets().into_iter().map(|(bucket, _)| bucket);
+        let next = buckets.filter(|bucket| Some(bucket) > finished.as_ref()).min();
+        Ok(next.map(|bucket| (bucket, None)))
+    }
+
+    async fn read(
+        &self,
+        bucket: &Namespace,
+        query: Query,
+        admission: &Admission,
+    ) -> Result<QueryResult, RegionError> {
+        let request = Request {
+            consistency: Some(Consistency::LocalQuorum),
+            ..Request::new(bucket.clone(), Action::Read(query))
+        };
+        Box::pin(self.0.records.execute(request, admission)).await
+    }
+
+    async fn list(
+        &self,
+        bucket: &Namespace,
+        after: Option<ObjectPosition>,
+        limit: usize,
+        admission: &Admission,
+    ) -> Result<ObjectPage, RegionError> {
+        let listing = ObjectQuery::Listing(ObjectListing {
+            bucket: bucket.clone(),
+            kind: ObjectListingKind::Versions,
+            prefix: String::new(),
+            delimiter: String::new(),
+            after,
+            limit,
+        });
+        match self.read(bucket, Query::Objects(listing), admission).await? {
+            QueryResult::Objects(page) => Ok(page),
+            _ => Err(RegionError::unexpected()),
+        }
+    }
+
+    /// Returns the listed version if some of its data is missing.
+    async fn check(
+        &self,
+        bucket: &Namespace,
+        entry: &ObjectEntry,
+        admission: &Admission,
+    ) -> Result<Option<MissingObject>, RegionError> {
+        let ListedObject::Version { summary, is_current } = &entry.item else {
+            return Ok(None);
+        };
+        if summary.size == 0 {
+            return Ok(None);
+        }
+        let key = Key::new(&entry.position.name).map_err(|_| RegionError::unexpected())?;
+        let query = ObjectQuery::Version {
+            bucket: bucket.clone(),
+            key: key.clone(),
+            id: Some(summary.id.clone()),
+        };
+        let view = match self.read(bucket, Query::Objects(query), admission).await? {
+            QueryResult::Object(Some(view)) => view,
+            // The version was deleted after it was listed.
+            QueryResult::Object(None) => return Ok(None),
+            _ => return Err(RegionError::unexpected()),
+        };
+        let mut unreachable = self.find_missing(&view.version.chunks()).await;
+        if let ObjectBytes::Manifests(manifests) = &view.version.bytes {
+            let partition = partition_of(bucket, &key, self.0.identity.partitions);
+            for manifest in manifests {
+                if unreachable.is_some() {
+                    break;
+                }
+                let listed = self.0.replicas.read_manifest(partition, manifest.id).await?;
+                let listed: Vec<ChunkId> = listed.iter().map(|chunk| chunk.id).collect();
+                unreachable = self.find_missing(&listed).await;
+            }
+        }
+        Ok(unreachable.map(|unreachable| MissingObject {
+            bucket: bucket.clone(),
+            key,
+            version: view.id,
+            size: view.version.size,
+            is_current: *is_current,
+            unreachable,
+        }))
+    }
+
+    /// Returns `None` if each chunk is on some node, and otherwise the nodes that did not respond.
+    async fn find_missing(&self, chunks: &[ChunkId]) -> Option<BTreeSet<NodeId>> {
+        let local = self.0.identity.node;
+        for page in chunks.chunks(limits::CHUNK_PAGE_MAX) {
+            let (mut missing, mut unreachable) = (page.iter().copied().collect(), BTreeSet::new());
+            unreachable.extend(
+                self.probe(&[(local, Some(ChunkSource::Node(local)))], &mut missing)
+                    .await,
+            );
+            if missing.is_empty() {
+                continue;
+            }
+            for region in self.0.records.replicator.all_sources() {
+                unreachable.extend(self.probe(&region, &mut missing).await);
+            }
+            if !missing.is_empty() {
+                return Some(unreachable);
+            }
+        }
+        None
+    }
+
+    /// Removes the chunks that any of `nodes` has from `missing`. If some chunks remain, returns the
+    /// nodes that did not respond.
+    async fn probe(
+        &self,
+        nodes: &[(NodeId, Option<ChunkSource>)],
+        missing: &mut BTreeSet<ChunkId>,
+    ) -> Vec<NodeId> {
+        let ids: Vec<ChunkId> = missing.iter().copied().collect();
+        let (mut responses, mut unreachable) = (FuturesUnordered::new(), Vec::new());
+        for (node, source) in nodes {
+            let (replicator, ids) = (&self.0.records.replicator, &ids);
+            match source {
+                Some(source) => {
+                    responses.push(async move { (*node, replicator.probe_chunks(source, ids).await) })
+                }
+                None => unreachable.push(*node),
+            }
+        }
+        while !missing.is_empty()
+            && let Some((node, response)) = responses.next().await
+        {
+            match response {
+                Ok(stored) if stored.len() == ids.len() => {
+                    for (id, _) in ids.iter().zip(stored).filter(|(_, is_stored)| *is_stored) {
+                        missing.remove(id);
+                    }
+                }
+                _ => unreachable.push(node),
+            }
+        }
+        unreachable
+    }
+}

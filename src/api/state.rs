@@ -68,6 +68,7 @@ pub(crate) struct DataApi {
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) executor: Arc<Executor>,
+    pub(crate) access_keys: Arc<AccessKeys>,
 }
 
 /// State of the `/v1/cluster` handlers.

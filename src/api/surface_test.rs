@@ -84,7 +84,7 @@ async fn unsupported_method_returns_the_allow_header() {
     let server = TestServer::start().await;
     for (target, allow) in [
         ("POST /v1/data", "GET, HEAD"),
-        ("DELETE /v1/data/shop", "GET, HEAD, PUT"),
+        ("POST /v1/data/shop", "GET, HEAD, PUT, DELETE"),
         ("PUT /v1/data/shop/registers", "GET, HEAD"),
         ("POST /v1/data/shop/registers/k", "GET, HEAD, PUT, DELETE"),
         ("PUT /v1/data/shop/counters/k", "GET, HEAD, POST, DELETE"),

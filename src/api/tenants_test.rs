@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use crate::api::access_test::{AuthServer, id_of};
+use crate::api::disclosure_test::key_allowing;
 use crate::model::access::Principal;
 use crate::model::change::{ConflictPolicy, Content, Delta, Replaces};
 use crate::model::ids::{Key, Namespace, PartitionId};
@@ -328,4 +329,60 @@ async fn forwarded_requests_are_confined_to_the_tenant() {
         let digests = Action::Read(Query::Digests);
         assert!(!is_allowed(&namespace, digests).await, "{name}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropping_a_tenant_removes_its_data_settings_and_keys() {
+    let node = AuthServer::start(None).await;
+    let acme = node.key("role=admin&tenant=acme").await;
+    let other = node.key("role=admin&tenant=acme2").await;
+    for key in [&acme, &other] {
+        for namespace in ["shop", "bank"] {
+            let target = format!("PUT /v1/data/{namespace}/registers/k");
+            node.send(key, &target).await.expect(204);
+        }
+    }
+    let quota = r#"{"quota_records": 2}"#;
+    for target in ["PUT /v1/data/acme%2F", "PUT /v1/data/acme%2Fshop"] {
+        node.send_body(&node.login, target, &[], quota).await.expect(200);
+    }
+
+    // Dropping one namespace frees its share of the tenant's quota.
+    let put = "PUT /v1/data/logs/registers/k";
+    node.send(&acme, put).await.expect(507);
+    node.send(&acme, "DELETE /v1/data/bank").await.expect(204);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    node.send(&acme, put).await.expect(204);
+
+    node.send(&acme, "DELETE /v1/data/%2F").await.expect(403);
+    let configurer = key_allowing(&node, "admin", &["atoll:ConfigureNamespace"]).await;
+    node.send(&configurer, "DELETE /v1/data/acme%2F")
+        .await
+        .expect(403);
+    node.send(&acme, "GET /v1/data/shop/registers/k")
+        .await
+        .expect(200);
+
+    node.send(&node.login, "DELETE /v1/data/acme%2F")
+        .await
+        .expect(204);
+    let restarted = node.restarted().await;
+    for node in [&node, &restarted] {
+        node.send(&acme, "GET /v1/data").await.expect(401);
+        let listed = node.send(&node.login, "GET /v1/data").await.expect(200).json();
+        assert_eq!(listed["namespaces"], json!(["acme2/bank", "acme2/shop"]));
+        let settings = node
+            .send(&node.login, "GET /v1/data/acme%2F")
+            .await
+            .expect(200)
+            .json();
+        assert!(settings["quota_records"].is_null(), "{settings}");
+        node.send(&other, "GET /v1/data/shop/registers/k")
+            .await
+            .expect(200);
+    }
+    let successor = node.key("role=admin&tenant=acme").await;
+    node.send(&successor, "GET /v1/data/shop/registers/k")
+        .await
+        .expect(404);
 }

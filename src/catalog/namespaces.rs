@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 
@@ -12,7 +13,8 @@ use crate::catalog::system_records::{Catalog, read_all};
 use crate::model::bucket::{self, Bucket};
 use crate::model::change::ConflictPolicy;
 use crate::model::chunk::ChunkOwner;
-use crate::model::hlc::WallTime;
+use crate::model::generations::Generations;
+use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Incarnation, Namespace, PartitionId, ReplicaId};
 use crate::model::limits;
 use crate::model::namespace::{NamespaceConfiguration, Takeover};
@@ -27,8 +29,9 @@ use crate::storage::partition::ReadError;
 use crate::wire::codec::DecodeError;
 use crate::wire::namespace::{self, StoredDot, StoredHome, StoredSetting, StoredTakeover};
 
-/// In-memory cache of all namespace configurations.
-#[derive(Debug)]
+/// In-memory cache of all namespace configurations. Holds only the settings of each namespace's
+/// current generation.
+#[derive(Debug, Default)]
 pub struct NamespaceCatalog {
     /// Configuration used for namespaces that were never configured.
     defaults: NamespaceConfiguration,
@@ -40,6 +43,11 @@ pub struct NamespaceCatalog {
     chunk_owners: RwLock<BTreeMap<ChunkOwner, Namespace>>,
     /// Deleted buckets that have not been checked for unfinished multipart uploads yet.
     deleted_buckets: RwLock<BTreeSet<Namespace>>,
+    /// Changed only under the write lock of `configured`, so that no request combines a new
+    /// generation with the home region of the previous generation.
+    generations: RwLock<Generations>,
+    /// Whether the store may still hold settings of dropped generations.
+    pub(crate) has_dropped_settings: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -64,11 +72,8 @@ impl NamespaceCatalog {
             ..CatalogEntry::default()
         };
         let catalog = Self {
-            defaults: NamespaceConfiguration::default(),
             configured: RwLock::new(BTreeMap::from([(Namespace::iam(), iam_entry)])),
-            buckets: RwLock::default(),
-            chunk_owners: RwLock::default(),
-            deleted_buckets: RwLock::default(),
+            ..Self::default()
         };
         read_all(&catalog, store)?;
         Ok(catalog)
@@ -82,8 +87,66 @@ impl NamespaceCatalog {
     /// Calls `read` with a namespace's configuration, under the read lock.
     pub fn read<T>(&self, namespace: &Namespace, read: impl FnOnce(&NamespaceConfiguration) -> T) -> T {
         let configured = self.configured.read();
-        let entry = configured.get(namespace);
+        let entry = configured.get(&namespace.without_generation());
         read(entry.map_or(&self.defaults, |entry| &entry.configuration))
+    }
+
+    /// Calls `read` with the generations of all namespaces, under the read lock.
+    pub fn generations<T>(&self, read: impl FnOnce(&Generations) -> T) -> T {
+        read(&self.generations.read())
+    }
+
+    /// Returns the name under which the current settings of a namespace or tenant are stored.
+    pub fn settings_name(&self, namespace: &Namespace) -> Namespace {
+        namespace.with_generation(self.generations.read().current(namespace))
+    }
+
+    /// Returns the name under which a namespace's current rows and usage are stored. The usage of
+    /// a whole tenant has no generation: it includes dropped data until that data is reclaimed.
+    pub fn stored_name(&self, namespace: &Namespace) -> Namespace {
+        match namespace.is_whole_tenant() {
+            true => namespace.clone(),
+            false => self.settings_name(namespace),
+        }
+    }
+
+    /// Returns whether the rows stored under the name `stored` belong to a dropped generation.
+    pub fn is_dropped(&self, stored: &Namespace) -> bool {
+        !stored.is_whole_tenant() && stored.generation() < self.generations.read().current(stored)
+    }
+
+    /// Returns whether a system record is a setting of a dropped generation.
+    pub fn is_dropped_setting(&self, record: &RecordId) -> bool {
+        let setting = namespace::namespace_of(record).zip(namespace::generation_of(record));
+        setting
+            .is_some_and(|(namespace, generation)| generation < self.generations.read().current(&namespace))
+    }
+
+    /// Records that a namespace or tenant was dropped at `generation`, and discards the settings of
+    /// earlier generations. Does nothing if that drop or a later one is already known.
+    pub fn on_dropped(&self, namespace: &Namespace, generation: Hlc) {
+        if generation <= self.generations.read().current(namespace) {
+            return;
+        }
+        let namespace = namespace.without_generation();
+        let mut configured = self.configured.write();
+        let mut generations = self.generations.write();
+        let names = configured
+            .range::<Namespace, _>(&namespace..)
+            .map(|(name, _)| name);
+        let names = names.take_while(|name| namespace.covers(name));
+        let dropped: Vec<Namespace> = names
+            .filter(|name| generations.current(name) < generation)
+            .cloned()
+            .collect();
+        for name in dropped {
+            let entry = configured.remove(&name);
+            if entry.is_some_and(|entry| entry.configuration.bucket.is_some()) {
+                self.index_bucket(&name, None);
+            }
+            self.has_dropped_settings.store(true, Ordering::Release);
+        }
+        generations.advance(&namespace, generation);
     }
 
     /// Returns the version of a namespace's home region setting, or `None` if it was never written.
@@ -114,6 +177,18 @@ impl NamespaceCatalog {
         let named = buckets.get(name)?.iter();
         let first = named.min_by_key(|(_, created)| **created);
         first.map(|(bucket, _)| bucket.clone())
+    }
+
+    /// Updates the indexes that are derived from a setting.
+    fn index_setting(&self, namespace: &Namespace, stored: &StoredSetting) {
+        if let StoredSetting::Bucket { bucket } = stored {
+            self.index_bucket(namespace, bucket.as_deref());
+        }
+        if let StoredSetting::QuotaBytes { quota_bytes: Some(_) } = stored {
+            self.chunk_owners
+                .write()
+                .insert(ChunkOwner::for_namespace(namespace), namespace.clone());
+        }
     }
 
     /// Updates the name index for a bucket. `None` means that the bucket was deleted.
@@ -216,8 +291,14 @@ impl Catalog for NamespaceCatalog {
         let Some(namespace) = namespace::namespace_of(record) else {
             return Ok(());
         };
-        // Settings are never deleted.
+        // Settings are deleted only after their generation was dropped.
         let Some((version, content)) = row.visible(WallTime::default()).next() else {
+            return Ok(());
+        };
+        // Records are not loaded in causal order, so a setting can reveal a drop.
+        let generation = namespace::generation_of(record);
+        self.on_dropped(&namespace, generation.unwrap_or(version.hlc));
+        let Some(generation) = generation else {
             return Ok(());
         };
         let stored = namespace::decode(&content.payload)?;
@@ -225,15 +306,12 @@ impl Catalog for NamespaceCatalog {
             StoredSetting::Bucket { bucket: Some(bucket) } => parse_bucket_policy(&namespace, bucket),
             _ => None,
         };
-        if let StoredSetting::Bucket { bucket } = &stored {
-            self.index_bucket(&namespace, bucket.as_deref());
-        }
-        if let StoredSetting::QuotaBytes { quota_bytes: Some(_) } = &stored {
-            self.chunk_owners
-                .write()
-                .insert(ChunkOwner::for_namespace(&namespace), namespace.clone());
-        }
         let mut configured = self.configured.write();
+        if generation < self.generations.read().current(&namespace) {
+            self.has_dropped_settings.store(true, Ordering::Release);
+            return Ok(());
+        }
+        self.index_setting(&namespace, &stored);
         let entry = configured.entry(namespace).or_default();
         match stored {
             StoredSetting::ConflictPolicy { conflict_policy } => {
@@ -346,11 +424,8 @@ mod tests {
             ..CatalogEntry::default()
         };
         let catalog = NamespaceCatalog {
-            defaults: NamespaceConfiguration::default(),
             configured: RwLock::new([(name("acme/shop"), entry)].into()),
-            buckets: RwLock::default(),
-            chunk_owners: RwLock::default(),
-            deleted_buckets: RwLock::default(),
+            ..NamespaceCatalog::default()
         };
         assert!(!catalog.fits_settings_limit(&name("acme/bank"), &half()));
         assert!(catalog.fits_settings_limit(&name("acme/bank"), &NamespaceConfiguration::default()));
@@ -362,13 +437,7 @@ mod tests {
     #[test]
     fn global_name_resolves_to_oldest_bucket() {
         let name = |name: &str| Namespace::from_stored(name).unwrap();
-        let catalog = NamespaceCatalog {
-            defaults: NamespaceConfiguration::default(),
-            configured: RwLock::default(),
-            buckets: RwLock::default(),
-            chunk_owners: RwLock::default(),
-            deleted_buckets: RwLock::default(),
-        };
+        let catalog = NamespaceCatalog::default();
         let created_at = |millis| Bucket {
             created: WallTime::from_millis(millis),
             ..Bucket::default()

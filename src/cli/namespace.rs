@@ -1,8 +1,9 @@
-//! `atoll namespace`: shows and changes namespace settings.
+//! `atoll namespace`: shows, configures and drops namespaces.
 
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value};
 
+use crate::cli::args::{self, IdempotencyArgs};
 use crate::cli::client::options::Consistency;
 use crate::cli::client::types::NamespaceUse;
 use crate::cli::client_command::Context;
@@ -25,6 +26,29 @@ pub(crate) enum NamespaceCommand {
     Put(NamespacePutArgs),
     /// List namespaces with their usage and quotas
     List,
+    /// Drop a namespace or a whole tenant, with all records, objects and settings
+    Drop(NamespaceDropArgs),
+}
+
+/// Arguments of `namespace drop`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  atoll namespace drop logs --yes
+  atoll namespace drop acme/ --yes
+
+The second example drops every namespace and bucket of the tenant acme and revokes its access keys.")]
+pub(crate) struct NamespaceDropArgs {
+    /// Namespace, or TENANT/ for a whole tenant
+    #[arg(value_parser = parse_name)]
+    namespace: String,
+    /// Confirm the drop, which cannot be undone
+    #[arg(long)]
+    yes: bool,
+    /// Drop the namespace even if its home region is unreachable
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    idempotency: IdempotencyArgs,
 }
 
 /// Arguments of `namespace put`.
@@ -153,6 +177,7 @@ pub(crate) async fn run(command: NamespaceCommand, context: &mut Context) -> Res
             let configuration = client.namespace_put(&args.namespace, &args.change()).await?;
             print(&configuration, context)?;
         }
+        NamespaceCommand::Drop(args) => drop_namespace(args, context).await?,
         NamespaceCommand::List => {
             let namespaces = client.namespaces().await?;
             if context.connection.json {
@@ -163,6 +188,25 @@ pub(crate) async fn run(command: NamespaceCommand, context: &mut Context) -> Res
         }
     }
     Ok(Outcome::Success)
+}
+
+async fn drop_namespace(args: NamespaceDropArgs, context: &mut Context) -> Result<(), CliError> {
+    let (client, name) = (context.connection.client()?, args.namespace.as_str());
+    let (kind, contents) = match name.ends_with('/') {
+        true => ("tenant", "namespaces, buckets and access keys"),
+        false => ("namespace", "records, objects and settings"),
+    };
+    if !args.yes {
+        return Err(CliError::Usage(format!(
+            "dropping {kind} {name} deletes all its {contents} in every region and cannot be undone: \
+             nothing was changed; repeat the command with --yes to confirm"
+        )));
+    }
+    let key = args.idempotency.key();
+    let dropped = client.namespace_drop(name, args.force, &key).await;
+    dropped.map_err(|error| args::with_retry_hint(error, &key))?;
+    let message = format!("dropped {kind} {name}; its space is reclaimed in the background");
+    context.show(&serde_json::json!({"dropped": name}), &message)
 }
 
 fn table(namespaces: &[NamespaceUse]) -> String {

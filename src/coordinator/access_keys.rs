@@ -15,7 +15,7 @@ use crate::coordinator::replicas::Replicas;
 use crate::coordinator::sessions::Sessions;
 use crate::model::access::{AccessKey, AccessKeyId, Grant, KeySecret, LimitLocked, Role};
 use crate::model::errors::RegionError;
-use crate::model::ids::RegionId;
+use crate::model::ids::{RegionId, Tenant};
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
 use crate::model::placement::SYSTEM_PARTITION;
@@ -215,6 +215,22 @@ impl AccessKeys {
             self.write(id, &key, &row).await?;
         }
         Ok(self.key_change_result(id, &key, None))
+    }
+
+    /// Revokes every access key of a tenant that this region has received.
+    pub(crate) async fn revoke_tenant(&self, tenant: Tenant) -> Result<(), RegionError> {
+        let scope = PartitionScope::Partition(SYSTEM_PARTITION);
+        self.replicas.catch_up_with_region(scope).await?;
+        let admin = Grant {
+            tenant: Some(tenant),
+            ..Grant::for_role(Role::Admin)
+        };
+        for (id, known) in self.access.keys(&admin) {
+            if !known.key.is_revoked {
+                self.revoke(&admin, id).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Starts the worker that restores key records. Does nothing without `auth.key`.

@@ -59,6 +59,8 @@ impl Elections {
             return Ok(local);
         }
         // Each version of the home setting has its own election, because a home can be removed.
+        // The versions of different generations are unrelated.
+        let namespace = &self.namespaces.settings_name(namespace);
         let version = self.namespaces.home_version(namespace);
         let mut subject = format!("home:{namespace}");
         loop {

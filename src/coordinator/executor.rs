@@ -138,11 +138,17 @@ impl Executor {
     async fn run(&self, execution: &Execution<'_>) -> Result<Response, RegionError> {
         self.check(execution)?;
         loop {
+            let stored = self.namespaces.stored_name(&execution.request.namespace);
             let target = match self.guarantees.enter(execution).await? {
+                // The request was routed under the settings of a generation that has since been
+                // dropped.
+                RoutingDecision::Local(_) if self.namespaces.is_dropped(&stored) => None,
                 RoutingDecision::Local(guard) => 'local: {
                     let result = match &execution.request.action {
                         Action::Write(transaction) => {
-                            self.writer.write(execution, transaction, guard.reliance()).await
+                            self.writer
+                                .write(execution, transaction, &stored, guard.reliance())
+                                .await
                         }
                         Action::Get(id) => {
                             // Throttle before reading, so that waiting requests do not keep sibling

@@ -26,6 +26,7 @@ pub(crate) mod chunk_replicator;
 pub mod configuration;
 pub(crate) mod confirmations;
 pub(crate) mod consistency;
+pub(crate) mod dropped_data;
 pub(crate) mod elections;
 mod execution;
 pub mod executor;

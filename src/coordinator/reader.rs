@@ -17,6 +17,7 @@ use crate::model::record::{RecordType, RowId};
 use crate::model::request::Query;
 use crate::model::results::QueryResult;
 use crate::model::rows::Row;
+use crate::model::usage::NamespaceUsage;
 use crate::model::workspace::RowSource as _;
 use crate::partition::{objects, reading};
 use crate::ports::clock::{Clock as _, ClusterClock};
@@ -40,7 +41,9 @@ impl Reader {
     /// Reads one row. A row that was never written is returned as empty.
     pub(super) fn get(&self, partition: PartitionId, id: &RowId) -> Result<QueryResult, RegionError> {
         let store = self.database.store.as_ref();
-        let row = StoredRows { store, partition }.row(id)?;
+        let mut id = id.clone();
+        id.record.namespace = self.namespaces.stored_name(&id.record.namespace);
+        let row = StoredRows { store, partition }.row(&id)?;
         Ok(QueryResult::Row(
             row.unwrap_or_else(|| Row::empty(id.record.record_type)),
         ))
@@ -55,6 +58,10 @@ impl Reader {
         if let Query::Namespaces(None) = query {
             execution.admission.throttle().await;
         }
+        let mut query = query.clone();
+        if let Some(namespace) = query.data_namespace_mut() {
+            *namespace = self.namespaces.stored_name(namespace);
+        }
         // These queries are cheap and need no scan permit.
         if let Query::Configuration(_)
         | Query::Namespaces(_)
@@ -62,9 +69,9 @@ impl Reader {
         | Query::Barrier { .. }
         | Query::Objects(ObjectQuery::Version { .. }) = query
         {
-            return self.query(query, execution.scope);
+            return self.query(&query, execution.scope);
         }
-        let reading = self.scan(query.clone(), execution.scope, execution.admission.clone());
+        let reading = self.scan(query, execution.scope, execution.admission.clone());
         let read = timeout_at(execution.deadline, reading).await;
         read.map_err(|_| execution.timeout_error("the read did not finish"))?
     }
@@ -131,10 +138,16 @@ impl Reader {
             Query::Objects(query) => objects::read(store, count, within, query)?,
             Query::Configuration(namespace) => QueryResult::Configuration(self.namespaces.get(namespace)),
             Query::Namespaces(only) => {
-                let mut found = match (scope, only) {
+                let stored = match (scope, only) {
                     (PartitionScope::All, None) => self.quotas.usage.local_totals(),
                     _ => self.quotas.usage.sum_over(scope.partitions(count), only.as_ref()),
                 };
+                let current = stored
+                    .into_iter()
+                    .filter(|(name, _)| !self.namespaces.is_dropped(name));
+                let mut found: NamespaceUsage = current
+                    .map(|(name, usage)| (name.without_generation(), usage))
+                    .collect();
                 if only.is_none() {
                     for namespace in self.namespaces.configured() {
                         found.entry(namespace).or_default();
@@ -147,8 +160,10 @@ impl Reader {
                 from,
                 limit,
             } => {
-                let is_wanted =
-                    |found: &Namespace| namespace.as_ref().is_none_or(|namespace| namespace.covers(found));
+                let is_wanted = |found: &Namespace| {
+                    namespace.as_ref().is_none_or(|namespace| namespace.covers(found))
+                        && !self.namespaces.is_dropped(found)
+                };
                 let found = reading::conflict_log(store, is_wanted, from, *limit, within)?;
                 QueryResult::Conflicts {
                     entries: found.entries,

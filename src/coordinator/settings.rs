@@ -56,9 +56,13 @@ impl Settings {
         &self,
         execution: &Execution<'_>,
         change: &NamespaceChange,
-        idempotency: Option<Idempotency>,
+        mut idempotency: Option<Idempotency>,
     ) -> Result<Configured, RegionError> {
         let (namespace, subrequests) = (&execution.request.namespace, execution.subrequests());
+        // Only the retry of a drop must be recognized across generations.
+        if let Some(keyed) = idempotency.as_mut().filter(|_| !change.is_drop) {
+            keyed.scope.namespace = self.namespaces.settings_name(namespace);
+        }
         let configuring =
             self.change_settings(namespace, change, idempotency, execution.deadline, subrequests);
         let configured = timeout_at(execution.deadline, configuring).await;
@@ -145,6 +149,10 @@ impl Settings {
         election_deadline: Instant,
         subrequests: Subrequests<'_>,
     ) -> Result<Option<Configured>, RegionError> {
+        if change.is_drop {
+            let dropping = self.drop_namespace(namespace, change, idempotency, subrequests);
+            return dropping.await.map(Some);
+        }
         let tags = self.settings_store.configuration_tags(namespace).await?;
         let current = self.namespaces.get(namespace);
         let mut proposed = change.applied_to(current.clone()).map_err(bucket_error)?;
@@ -207,6 +215,25 @@ impl Settings {
             finishing.await.map_err(|error| handover_started_error(&error))?;
         }
         Ok(Some(Configured::Stored(self.namespaces.get(namespace))))
+    }
+
+    /// Drops a namespace or tenant. Unless the drop is forced, it must run in the namespace's home
+    /// region, so that later `strong` requests observe it.
+    async fn drop_namespace(
+        &self,
+        namespace: &Namespace,
+        change: &NamespaceChange,
+        idempotency: Option<Idempotency>,
+        subrequests: Subrequests<'_>,
+    ) -> Result<Configured, RegionError> {
+        let home = self.namespaces.read(namespace, |config| config.home_region);
+        if let Some(home) = home.filter(|home| *home != self.identity.region && !change.is_forced) {
+            return Ok(Configured::Elsewhere(Decider::Home(home)));
+        }
+        self.settings_store
+            .start_generation(namespace, idempotency, subrequests)
+            .await?;
+        Ok(Configured::Stored(self.namespaces.get(namespace)))
     }
 
     async fn validate_configuration(

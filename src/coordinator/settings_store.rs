@@ -10,6 +10,7 @@ use crate::coordinator::execution::Subrequests;
 use crate::coordinator::replicas::Replicas;
 use crate::model::change::Content;
 use crate::model::errors::RegionError;
+use crate::model::hlc::Hlc;
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::Namespace;
 use crate::model::limits;
@@ -29,8 +30,12 @@ use crate::storage::Database;
 use crate::storage::partition::StoredRows;
 use crate::wire::namespace::{self, Setting, StoredSetting};
 
-/// The current ETag of each namespace setting, or `None` for a setting that was never written.
-type SettingTags = [Option<String>; Setting::ALL.len()];
+/// The ETags of the settings of one generation of a namespace.
+pub(super) struct SettingTags {
+    generation: Hlc,
+    /// The current ETag of each setting, or `None` for a setting that was never written.
+    tags: [Option<String>; Setting::ALL.len()],
+}
 
 /// The current value of a system record on this node.
 pub(super) struct StoredRecord {
@@ -55,8 +60,40 @@ impl SettingsStore {
     /// slightly behind the store, so this also waits until the catalog has caught up with these
     /// versions.
     pub(super) async fn configuration_tags(&self, namespace: &Namespace) -> Result<SettingTags, RegionError> {
-        let records = Setting::ALL.map(|setting| namespace::record_of(namespace, setting));
-        self.system_tags(&records).await
+        loop {
+            let stored = self.namespaces.settings_name(namespace);
+            let records = Setting::ALL.map(|setting| namespace::record_of(&stored, setting));
+            let tags = self.system_tags(&records).await?;
+            // Catching up may have revealed a drop.
+            if self.namespaces.settings_name(namespace) == stored {
+                let generation = stored.generation();
+                return Ok(SettingTags { generation, tags });
+            }
+        }
+    }
+
+    /// Drops a namespace or tenant by starting a new generation (decision 0069).
+    pub(super) async fn start_generation(
+        &self,
+        namespace: &Namespace,
+        idempotency: Option<Idempotency>,
+        subrequests: Subrequests<'_>,
+    ) -> Result<(), RegionError> {
+        let dropped = self
+            .namespaces
+            .generations(|known| known.others_in_tenant(namespace));
+        if subrequests.admission.is_tenant_request() && dropped >= limits::TENANT_DROPPED_NAMES_MAX {
+            return Err(RegionError::Conflict(format!(
+                "the tenant has reached the limit of {} dropped namespace names: nothing was \
+                 changed; reuse names, or have a cluster admin drop the namespace",
+                limits::TENANT_DROPPED_NAMES_MAX
+            )));
+        }
+        let write = WriteRequest {
+            precondition: Precondition::None,
+            ..system_write(namespace::drop_record_of(namespace), b"{}".to_vec(), None, None)
+        };
+        store_settings(vec![write], idempotency, subrequests).await
     }
 
     /// Returns a write that reserves a bucket's name among all tenants. Concurrent claims for one
@@ -136,8 +173,8 @@ pub(super) fn setting_write(
     tags: &SettingTags,
     context: Option<Vec<Version>>,
 ) -> WriteRequest {
-    let record = namespace::record_of(namespace, setting.setting());
-    let tag = tags[setting.setting() as usize].clone();
+    let record = namespace::record_of(&namespace.with_generation(tags.generation), setting.setting());
+    let tag = tags.tags[setting.setting() as usize].clone();
     system_write(record, namespace::encode(setting), tag, context)
 }
 

@@ -47,7 +47,9 @@ impl UsageRefresher {
         let QueryResult::Namespaces(found) = gathered.map_err(external)? else {
             return Err(external(RegionError::unexpected()));
         };
-        self.quotas.usage.set_gathered(Some(found));
+        let found = found.into_iter();
+        let stored = found.map(|(namespace, usage)| (self.namespaces.stored_name(&namespace), usage));
+        self.quotas.usage.set_gathered(Some(stored.collect()));
         Ok(())
     }
 }

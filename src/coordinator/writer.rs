@@ -8,6 +8,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::Execution;
 use crate::coordinator::replicas::Replicas;
 use crate::model::errors::RegionError;
+use crate::model::ids::Namespace;
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::Transaction;
 use crate::model::results::QueryResult;
@@ -32,11 +33,12 @@ pub(crate) struct Writer {
 impl Writer {
     /// Atomically commits a transaction to a partition that this node leads. Returns once the
     /// writes are durable and visible in this region. The request keeps its admission permit until
-    /// the writes complete.
+    /// the writes complete. `stored` is the current generation of the transaction's namespace.
     pub(super) async fn write(
         &self,
         execution: &Execution<'_>,
         transaction: &Transaction,
+        stored: &Namespace,
         reliance: WriteRequirement,
     ) -> Result<QueryResult, RegionError> {
         let partition = execution.scope.single_partition();
@@ -47,6 +49,7 @@ impl Writer {
         }
         let mut transaction = transaction.clone();
         transaction.postpone(execution.started_at.elapsed());
+        transaction.set_generation(stored);
         transaction.set_policy(execution.policy(&self.namespaces));
         let mut admission = execution.admission.clone();
         let trace = |trace| Box::new(WriteTrace::new(trace, self.clock.now()));

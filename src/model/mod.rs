@@ -10,6 +10,7 @@ pub mod decider;
 pub mod digest;
 pub mod entry;
 pub mod errors;
+pub mod generations;
 pub mod health;
 pub mod hlc;
 pub mod idempotency;

@@ -47,6 +47,9 @@ pub struct NamespaceChange {
     pub is_forced: bool,
     /// Whether the new bucket's name must be unique across all tenants.
     pub claims_global_name: bool,
+    /// Whether to drop the namespace, or all namespaces of a tenant, with all data and settings. A
+    /// drop ignores every other field except [`Self::is_forced`].
+    pub is_drop: bool,
 }
 
 /// Regions that must enforce a settings change before it is acknowledged (decision 0054).
@@ -64,6 +67,15 @@ pub enum Propagation {
 }
 
 impl NamespaceChange {
+    /// Returns the change that drops a namespace or a whole tenant.
+    #[must_use]
+    pub fn dropping() -> Self {
+        Self {
+            is_drop: true,
+            ..Self::default()
+        }
+    }
+
     /// Returns which regions must enforce this change before it is acknowledged, given the
     /// `current` configuration.
     #[must_use]
@@ -83,7 +95,7 @@ impl NamespaceChange {
         let sets_policy = self
             .conflict_policy
             .is_some_and(|policy| policy != current.conflict_policy || policy == ConflictPolicy::Siblings);
-        if self.is_forced {
+        if self.is_forced || self.is_drop {
             Propagation::Reachable
         } else if sets_versioning || sets_policy {
             Propagation::AllOrNothing

@@ -38,7 +38,7 @@ pub fn are_colocated(one: &Key, other: &Key) -> bool {
 pub const SYSTEM_PARTITION: PartitionId = PartitionId(0);
 
 /// Returns the partition of a record. The record type is not hashed, so records of all types with
-/// the same key are colocated.
+/// the same key are colocated. Neither is the generation, so routing does not depend on drops.
 #[must_use]
 pub fn partition_of(namespace: &Namespace, key: &Key, count: PartitionCount) -> PartitionId {
     if namespace.is_system() {
@@ -46,7 +46,7 @@ pub fn partition_of(namespace: &Namespace, key: &Key, count: PartitionCount) -> 
     }
     let hash = HASHER.with_borrow_mut(|hasher| {
         hasher.reset();
-        let name = namespace.as_str().as_bytes();
+        let name = namespace.plain_name().as_bytes();
         hasher.update(&[u8::try_from(name.len()).expect("namespaces have at most 88 bytes")]);
         hasher.update(name);
         hasher.update(hashed_part(key.as_str()).as_bytes());

@@ -133,6 +133,11 @@ impl Request {
     pub fn required_permissions(&self) -> impl Iterator<Item = AccessRequest<'_>> {
         let read = match &self.action {
             Action::Write(_) => None,
+            Action::Configure(change, _) if change.is_drop => Some(AccessRequest::for_namespace(
+                Permission::DropNamespace,
+                &self.namespace,
+                None,
+            )),
             Action::Configure(..) => {
                 let permission = self.effective_permission(Permission::ConfigureNamespace);
                 Some(AccessRequest::for_namespace(permission, &self.namespace, None))
@@ -296,6 +301,26 @@ pub enum Query {
         /// partitions.
         key: Option<Key>,
     },
+}
+
+impl Query {
+    /// Returns the namespace whose rows or usage the query reads, if there is exactly one.
+    pub fn data_namespace_mut(&mut self) -> Option<&mut Namespace> {
+        match self {
+            Self::Parts(RecordId { namespace, .. }, _)
+            | Self::Keys { namespace, .. }
+            | Self::Namespaces(Some(namespace)) => Some(namespace),
+            Self::Objects(ObjectQuery::Version { bucket, .. } | ObjectQuery::Upload { bucket, .. }) => {
+                Some(bucket)
+            }
+            Self::Objects(ObjectQuery::Listing(listing)) => Some(&mut listing.bucket),
+            Self::Configuration(_)
+            | Self::Namespaces(None)
+            | Self::Conflicts { .. }
+            | Self::Digests
+            | Self::Barrier { .. } => None,
+        }
+    }
 }
 
 /// Pagination parameters of a listing.

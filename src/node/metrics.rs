@@ -395,9 +395,15 @@ fn render_purge(page: &mut Page, partitions: &PartitionTable, peers: &PeerRegion
 /// Renders only the highest quota utilization, because metrics must not reveal namespace names.
 fn render_quotas(page: &mut Page, namespaces: &NamespaceCatalog, quotas: &Quotas) {
     let limits = namespaces.quotas().into_iter();
-    let ratios = limits.map(|(namespace, quota)| quota.used_ratio(quotas.usage.in_region(&namespace)));
+    let ratios = limits.map(|(namespace, quota)| quota.used_ratio(quotas.in_region(&namespace)));
     page.help("Highest utilization of any record or byte quota, where 1 is the limit")
         .gauge("quota_used_ratio", ratios.fold(0.0, f64::max));
+    let dropped = quotas.dropped().into_values();
+    page.help("Bytes of dropped namespaces that remain on this node, including tombstones")
+        .gauge(
+            "dropped_bytes",
+            dropped.fold(0.0, |total, usage| total + usage.footprint as f64),
+        );
 }
 
 /// Renders metrics for the region's nodes and the placement of its partitions.

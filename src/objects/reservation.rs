@@ -246,10 +246,7 @@ impl Reservations {
         let (additional, mut table) = (size - reservation.size, self.table.lock());
         let mut has_room = true;
         for (holder, quota_bytes) in reservation.quotas.iter().filter(|_| growth > 0) {
-            let (used, quota) = (
-                self.quotas.usage.in_region(holder).bytes,
-                u128::from(*quota_bytes),
-            );
+            let (used, quota) = (self.quotas.in_region(holder).bytes, u128::from(*quota_bytes));
             let limit = quota + u128::from(limits::UPLOAD_OVERSHOOT_BYTES_MAX);
             if used.saturating_add(growth.into()) > limit {
                 let holder_kind = if holder.is_whole_tenant() {

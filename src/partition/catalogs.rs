@@ -25,6 +25,7 @@ impl Catalogs {
     /// Replaces the system records and usage of a partition that was loaded from the store.
     pub(super) fn on_loaded(&self, partition: PartitionId, usage: NamespaceUsage) -> Result<(), ReadError> {
         self.loader.refresh_partition(partition)?;
+        self.observe_generations(&usage);
         self.quotas.usage.replace(partition, usage);
         Ok(())
     }
@@ -32,7 +33,16 @@ impl Catalogs {
     /// Updates the system records and usage that a written entry changed.
     pub(super) fn on_written(&self, partition: PartitionId, records: &[RecordId], usage: NamespaceUsage) {
         self.loader.refresh(records);
+        self.observe_generations(&usage);
         self.quotas.usage.update(partition, usage);
+    }
+
+    /// Infers drops from the generations that have rows. A write to a new generation can arrive
+    /// before the drop does, because the drop is recorded in another partition.
+    fn observe_generations(&self, usage: &NamespaceUsage) {
+        for stored in usage.keys() {
+            self.namespaces.on_dropped(stored, stored.generation());
+        }
     }
 
     /// Prevents client writes from growing namespaces that have reached a quota. Remote commits are

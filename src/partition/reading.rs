@@ -210,7 +210,10 @@ impl RawConflictPage {
         for (key, value) in self.entries {
             let entry = values::decode_conflict_log_entry(&value)?;
             conflicts.push(ConflictView {
-                record: entry.record,
+                record: RecordId {
+                    namespace: entry.record.namespace.without_generation(),
+                    ..entry.record
+                },
                 field: entry.field,
                 winner: entry.winner,
                 losing_version: entry.losing_version,

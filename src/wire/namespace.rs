@@ -2,7 +2,8 @@
 //! therefore replicate, converge and appear in the conflict log like any other data.
 //!
 //! Each [`Setting`] has its own register, so concurrent changes to different settings do not
-//! overwrite each other.
+//! overwrite each other. The register's key includes the namespace's generation, so a drop discards
+//! all settings at once.
 
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::bucket::Bucket;
 use crate::model::change::ConflictPolicy;
+use crate::model::hlc::Hlc;
 use crate::model::ids::{Key, Namespace, PartitionId, RegionId, Seq};
 use crate::model::rate_limit::RateLimit;
 use crate::model::record::{RecordId, RecordType};
@@ -172,7 +174,27 @@ pub struct StoredDot {
     pub seq: Seq,
 }
 
-/// Returns the ID of the record that stores a setting.
+/// Key suffix of the record that [`drop_record_of`] identifies.
+const DROPPED_SUFFIX: &str = ":dropped";
+
+/// Returns the ID of the register that is written whenever a namespace or tenant is dropped. The
+/// timestamp of its visible version, which never decreases, is the current generation.
+#[must_use]
+pub fn drop_record_of(namespace: &Namespace) -> RecordId {
+    let key = Key::new(&format!("{}{DROPPED_SUFFIX}", namespace.plain_name()));
+    let key = key.expect("namespace names are short and valid keys");
+    RecordId::new(Namespace::system(), RecordType::Register, key)
+}
+
+/// Returns the generation that a record of [`namespace_of`] configures, or `None` if the record
+/// is a drop.
+#[must_use]
+pub fn generation_of(record: &RecordId) -> Option<Hlc> {
+    let stored = stored_name_of(record).filter(|_| !record.key.as_str().ends_with(DROPPED_SUFFIX));
+    stored.map(|stored| stored.generation())
+}
+
+/// Returns the ID of the record that stores a setting. `namespace` includes the generation.
 #[must_use]
 pub fn record_of(namespace: &Namespace, setting: Setting) -> RecordId {
     let key = format!("{namespace}{}", setting.suffix());
@@ -183,6 +205,10 @@ pub fn record_of(namespace: &Namespace, setting: Setting) -> RecordId {
 /// Returns the namespace that `record` configures, or `None` if it is not a configuration record.
 #[must_use]
 pub fn namespace_of(record: &RecordId) -> Option<Namespace> {
+    stored_name_of(record).map(|stored| stored.without_generation())
+}
+
+fn stored_name_of(record: &RecordId) -> Option<Namespace> {
     let is_configuration =
         record.namespace == Namespace::system() && record.record_type == RecordType::Register;
     let name = record.key.as_str().split(':').next().filter(|_| is_configuration);
@@ -297,7 +323,14 @@ mod tests {
             for name in ["shop", "my.shop", "acme/shop", "acme/"] {
                 let namespace = Namespace::from_stored(name).unwrap();
                 let record = record_of(&namespace, setting);
-                assert_eq!(namespace_of(&record), Some(namespace));
+                assert_eq!(generation_of(&record), Some(Hlc::ZERO));
+                let later = record_of(&namespace.with_generation(Hlc(7)), setting);
+                assert_eq!(generation_of(&later), Some(Hlc(7)));
+                let dropped = drop_record_of(&namespace);
+                assert_eq!(generation_of(&dropped), None);
+                for record in [record, later, dropped] {
+                    assert_eq!(namespace_of(&record).as_ref(), Some(&namespace));
+                }
             }
             assert_eq!(namespace_of(&record_of(&Namespace::iam(), setting)), None);
         }

@@ -170,6 +170,23 @@ impl Client {
             .await
     }
 
+    /// Drops a namespace or a whole tenant.
+    pub(crate) async fn namespace_drop(
+        &self,
+        namespace: &str,
+        is_forced: bool,
+        idempotency_key: &str,
+    ) -> Result<(), ClientError> {
+        let path = RequestPath::new("/v1/data").segment(namespace)?;
+        let mut request = Request::new(
+            Method::DELETE,
+            path.query_optional("force", is_forced.then_some("true")),
+        );
+        request.set_header("idempotency-key", Some(idempotency_key))?;
+        let operation = || format!("drop namespace {namespace}");
+        self.send(request, &operation).await.map(drop)
+    }
+
     /// Lists the namespaces and their usage.
     pub(crate) async fn namespaces(&self) -> Result<Vec<NamespaceUse>, ClientError> {
         Ok(self.list_namespaces("list the namespaces").await?.usage)

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::model::hlc::Hlc;
 use crate::model::ids::{NameError, Tenant};
 use crate::model::limits;
 
@@ -16,6 +17,9 @@ use crate::model::limits;
 ///
 /// A whole-tenant name such as `acme/` refers to all namespaces of a tenant. It has settings but no
 /// records.
+///
+/// Dropping a namespace starts a new *generation*, whose data is stored under the name followed by
+/// `@` and the timestamp of the drop (decision 0069). Clients and requests never use such names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(transparent)]
 pub struct Namespace(std::sync::Arc<str>);
@@ -26,7 +30,45 @@ const SYSTEM_NAMESPACE: &str = "_system";
 /// System namespace that stores access keys as ordinary replicated registers.
 const IAM_NAMESPACE: &str = "_iam";
 
+/// Number of hexadecimal digits of the generation in a stored name.
+const GENERATION_DIGITS: usize = 16;
+
 impl Namespace {
+    /// Returns the name under which `generation` of this namespace is stored. The first generation,
+    /// [`Hlc::ZERO`], uses the plain name.
+    #[must_use]
+    pub fn with_generation(&self, generation: Hlc) -> Self {
+        match generation {
+            Hlc::ZERO if self.plain_name().len() == self.0.len() => self.clone(),
+            Hlc::ZERO => Self(self.plain_name().into()),
+            Hlc(generation) => Self(format!("{}@{generation:016x}", self.plain_name()).into()),
+        }
+    }
+
+    /// Returns the name that clients use for this namespace.
+    #[must_use]
+    pub fn without_generation(&self) -> Self {
+        self.with_generation(Hlc::ZERO)
+    }
+
+    /// Returns the generation of a stored name.
+    #[must_use]
+    pub fn generation(&self) -> Hlc {
+        split_generation(&self.0).1
+    }
+
+    /// Returns the text of the name without its generation.
+    #[must_use]
+    pub fn plain_name(&self) -> &str {
+        split_generation(&self.0).0
+    }
+
+    /// Returns the tenant that a whole-tenant name such as `acme/` refers to.
+    #[must_use]
+    pub fn as_tenant(&self) -> Option<Tenant> {
+        self.0.strip_suffix('/')?.parse().ok()
+    }
+
     /// Returns the system namespace that stores namespace configurations.
     #[must_use]
     pub fn system() -> Self {
@@ -89,11 +131,13 @@ impl Namespace {
         self.0.ends_with('/')
     }
 
-    /// Returns whether this name equals `other`, or is a whole-tenant name such as `acme/` and
-    /// `other` belongs to that tenant.
+    /// Returns whether `other` is this namespace or one of its generations. A whole-tenant name
+    /// such as `acme/` also covers all namespaces of that tenant.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
-        self == other || (self.is_whole_tenant() && other.0.starts_with(&*self.0))
+        self == other
+            || *self.0 == *other.plain_name()
+            || (self.is_whole_tenant() && other.0.starts_with(&*self.0))
     }
 
     /// Returns the name without the prefix of `tenant`. A whole-tenant name such as `acme/` becomes
@@ -113,16 +157,21 @@ impl Namespace {
     }
 
     /// Parses a stored name, which can be a user namespace, a system namespace or a whole-tenant
-    /// name.
+    /// name. Any name other than a system namespace can have a generation.
     ///
     /// # Errors
     /// Returns [`NameError`] for any other text.
     pub fn from_stored(text: &str) -> Result<Self, NameError> {
-        match (text, text.strip_suffix('/')) {
-            (SYSTEM_NAMESPACE | IAM_NAMESPACE, _) => Ok(Self(text.into())),
-            (_, Some(tenant)) => Ok(Self::for_tenant(tenant.parse()?)),
-            _ => text.parse(),
-        }
+        let (name, generation) = split_generation(text);
+        let plain = match (text, name.strip_suffix('/')) {
+            (SYSTEM_NAMESPACE | IAM_NAMESPACE, _) => Self(text.into()),
+            (_, Some(tenant)) => Self::for_tenant(tenant.parse()?),
+            _ => name.parse()?,
+        };
+        Ok(match generation {
+            Hlc::ZERO => plain,
+            generation => plain.with_generation(generation),
+        })
     }
 
     /// Returns whether this is a system namespace.
@@ -135,6 +184,19 @@ impl Namespace {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+}
+
+/// Splits a stored name into the plain name and the generation. A suffix that is not the canonical
+/// form of a generation remains part of the name, which makes the name invalid.
+fn split_generation(text: &str) -> (&str, Hlc) {
+    let split = || {
+        let (name, suffix) = text.split_at_checked(text.len().checked_sub(GENERATION_DIGITS + 1)?)?;
+        let digits = suffix.strip_prefix('@')?;
+        let is_canonical = digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+        let generation = u64::from_str_radix(digits, 16).ok()?;
+        (is_canonical && generation > 0).then_some((name, Hlc(generation)))
+    };
+    split().unwrap_or((text, Hlc::ZERO))
 }
 
 /// Returns whether `name` is a valid S3 bucket name, consisting of dot-separated labels.
@@ -191,6 +253,31 @@ mod tests {
             assert!(bad.parse::<Namespace>().is_err(), "{bad}");
         }
         for bad in ["_other", "_iam/", "/", "acme/shop/"] {
+            assert!(Namespace::from_stored(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn generations_round_trip_and_are_not_client_names() {
+        for name in ["shop", "acme/my.shop", "acme/"] {
+            let plain = Namespace::from_stored(name).unwrap();
+            let stored = plain.with_generation(Hlc(0xab));
+            assert_eq!(stored.as_str(), format!("{name}@00000000000000ab"));
+            assert_eq!(Namespace::from_stored(stored.as_str()).as_ref(), Ok(&stored));
+            assert_eq!((stored.generation(), plain.generation()), (Hlc(0xab), Hlc::ZERO));
+            assert_eq!(stored.without_generation(), plain);
+            assert_eq!(stored.whole_tenant(), plain.whole_tenant());
+            assert!(plain.covers(&stored) && !stored.covers(&plain));
+            assert!(stored.as_str().parse::<Namespace>().is_err());
+        }
+        for bad in [
+            "shop@ab",
+            "shop@0000000000000000",
+            "shop@00000000000000AB",
+            "shop@+0000000000000ab",
+            "_system@00000000000000ab",
+            "shop@00000000000000ab@00000000000000ab",
+        ] {
             assert!(Namespace::from_stored(bad).is_err(), "{bad}");
         }
     }

@@ -126,3 +126,7 @@ pub const AUDIT_TEXT_BYTES_MAX: usize = LABEL_BYTES_MAX + NAMESPACE_BYTES_MAX + 
 /// Interval at which a node publishes the head of its audit log to all nodes. Truncation of lines
 /// written since the last publication cannot be detected.
 pub const AUDIT_HEAD_INTERVAL_MS: u64 = 60_000;
+
+/// Maximum number of distinct namespace names that a tenant's own admins can drop. Every node keeps
+/// about 100 bytes in memory for each name.
+pub const TENANT_DROPPED_NAMES_MAX: usize = 50_000;

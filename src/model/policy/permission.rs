@@ -41,6 +41,7 @@ permissions! {
     "atoll:" Admin: ConfigureNamespace GetCluster ChangeCluster;
     "s3:" Reader: GetBucketPublicAccessBlock;
     "s3:" Admin: PutBucketPublicAccessBlock;
+    "atoll:" Admin: DropNamespace;
 }
 
 /// S3 actions that Atoll does not implement. They are accepted because policies written for AWS may

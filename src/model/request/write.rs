@@ -206,6 +206,18 @@ impl Transaction {
         }
     }
 
+    /// Directs the writes and the idempotency key to `stored`, the current generation of their
+    /// namespace. A retry after a drop is therefore a new write.
+    pub fn set_generation(&mut self, stored: &Namespace) {
+        let scope = self.idempotency.as_mut().map(|keyed| &mut keyed.scope.namespace);
+        let namespaces = self.writes.iter_mut().map(|write| &mut write.namespace);
+        for namespace in namespaces.chain(scope) {
+            if namespace.plain_name() == stored.plain_name() {
+                namespace.clone_from(stored);
+            }
+        }
+    }
+
     /// Sets [`WriteRequest::policy`] on every write.
     pub fn set_policy(&mut self, policy: ConflictPolicy) {
         for write in &mut self.writes {

@@ -47,6 +47,7 @@ pub(crate) fn build(
         admitter: Arc::clone(&coordinator.admitter),
         sessions: Arc::clone(&coordinator.sessions),
         executor: Arc::clone(&coordinator.executor),
+        access_keys: Arc::clone(&coordinator.access_keys),
     };
     let cluster = ClusterApi {
         identity: node.identity,

@@ -12,6 +12,7 @@ use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::coordinator::configuration::Configuration;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::consistency::Guarantees;
+use crate::coordinator::dropped_data::DroppedData;
 use crate::coordinator::elections::Elections;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::failover::Failover;
@@ -84,6 +85,7 @@ pub(crate) struct Coordinator {
     pub(crate) replication_admin: Arc<ReplicationAdmin>,
     handovers: Arc<Handovers>,
     usage_refresher: Arc<UsageRefresher>,
+    dropped_data: Arc<DroppedData>,
     _peer_handler: Arc<PeerHandler>,
 }
 
@@ -149,6 +151,8 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, clock, peers, groups, access}, replicas, sessions, iam);
     let audit_heads = component!(AuditHeads: node.{identity, clock, database}, replicas, iam);
     let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor);
+    let dropped_data =
+        component!(DroppedData: node.{database, groups, namespaces, quotas}, handles, admitter);
     let inspector = component!(Inspector: node.{identity, status}, credentials, executor);
     let node_admin = component!(NodeAdmin: node.{identity, local_replica, peers}, raft, configuration);
     let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub});
@@ -179,6 +183,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         replication_admin,
         handovers,
         usage_refresher,
+        dropped_data,
         _peer_handler: peer_handler,
     }
 }
@@ -189,6 +194,7 @@ pub(crate) fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supe
     Arc::clone(&coordinator.handovers).start(executor, supervisor);
     Arc::clone(&coordinator.access_keys).start(supervisor);
     Arc::clone(&coordinator.usage_refresher).start(supervisor);
+    Arc::clone(&coordinator.dropped_data).start(supervisor);
     if let Some(log) = &node.audit {
         Arc::clone(&coordinator.audit_heads).start(Arc::clone(log), supervisor);
     }

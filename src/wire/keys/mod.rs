@@ -109,7 +109,7 @@ impl<'a> KeyReader<'a> {
 
 fn push_namespace(bytes: &mut Vec<u8>, namespace: &crate::model::ids::Namespace) {
     let text = namespace.as_str().as_bytes();
-    bytes.push(u8::try_from(text.len()).expect("namespaces have at most 88 bytes"));
+    bytes.push(u8::try_from(text.len()).expect("namespaces have at most 105 bytes"));
     bytes.extend_from_slice(text);
 }
 

@@ -1,7 +1,7 @@
 //! Row keys: (partition, namespace, type, key, sub-key). Each partition and each record is a
 //! contiguous range. A record's rows sort bytewise by sub-key.
 
-use crate::model::ids::{Key, PartitionId, SubKey};
+use crate::model::ids::{Key, Namespace, PartitionId, SubKey};
 use crate::model::record::{RecordId, RowId};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::{KeyReader, end_of_prefix, push_namespace};
@@ -87,6 +87,14 @@ impl RowKey {
     #[must_use]
     pub fn partition_range(partition: PartitionId) -> KeyRange {
         KeyRange::from_prefix(partition.0.to_be_bytes().to_vec())
+    }
+
+    /// Returns the range of a namespace's rows in a partition.
+    #[must_use]
+    pub fn namespace_range(partition: PartitionId, namespace: &Namespace) -> KeyRange {
+        let mut prefix = partition.0.to_be_bytes().to_vec();
+        push_namespace(&mut prefix, namespace);
+        KeyRange::from_prefix(prefix)
     }
 
     /// Returns the key range of a record's set members or map fields. If `after` is given, the

@@ -1,4 +1,4 @@
-//! Endpoints for configuring and listing namespaces.
+//! Endpoints for configuring, listing and dropping namespaces.
 //!
 //! These endpoints ignore the namespace's default consistency level. A configuration can therefore
 //! be read and fixed even if this version of Atoll does not support its default level.
@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use crate::api::body::{self, double_option};
-use crate::api::endpoints::Verb::{Get, Put};
-use crate::api::endpoints::{Endpoint, Handler, json};
+use crate::api::endpoints::Verb::{Delete, Get, Put};
+use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
@@ -67,6 +67,21 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Namespaces("namespace.get", |api, http| Box::pin(get(api, http))),
     )
     .responses(200, "The configuration", json::<NamespaceSettings>()),
+    Endpoint::new(
+        Delete,
+        "/v1/data/{namespace}",
+        "Drops a namespace with all its records, objects and settings.\n\nThe drop takes effect \
+         immediately and cannot be undone. Space is reclaimed in the background, and the name can \
+         be reused at once.\n\n`acme/` (`acme%2F` in paths) drops all namespaces and buckets of \
+         the tenant `acme` and revokes its access keys. Only a cluster admin can drop a tenant.",
+        Handler::Namespaces("namespace.drop", |api, http| Box::pin(delete(api, http))),
+    )
+    .query(&[Parameter::Choice(
+        "force",
+        "Drops the namespace even if its home region is unreachable",
+        &["true", "false"],
+    )])
+    .responses(204, "Dropped, or did not exist", Content::Empty),
     Endpoint::new(
         Get,
         "/v1/data",
@@ -252,6 +267,7 @@ impl TryFrom<NamespaceSettingsChange> for NamespaceChange {
         Ok(Self {
             conflict_policy: conflict_policy.transpose()?,
             claims_global_name: false,
+            is_drop: false,
             home_region,
             writes_at_home,
             default_consistency,
@@ -289,22 +305,41 @@ struct NamespaceUse {
 }
 
 async fn put(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
-    let namespace = http.namespace()?.clone();
     let data_headers = parse_headers(api, http)?;
     let change: NamespaceSettingsChange = body::parse_object(http.body)?;
-    let change: NamespaceChange = change.try_into()?;
+    let request = change_request(api, http, &data_headers, change.try_into()?)?;
+    Ok(execute(api, http, &data_headers, &request).await)
+}
+
+async fn delete(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
+    let data_headers = parse_headers(api, http)?;
+    let change = NamespaceChange {
+        is_forced: http.query.flag("force")?,
+        ..NamespaceChange::dropping()
+    };
+    let request = change_request(api, http, &data_headers, change)?;
+    // Revoke the keys first, so that they cannot write to the tenant's next generation.
+    if let Some(tenant) = request.namespace.as_tenant() {
+        api.access_keys.revoke_tenant(tenant).await?;
+    }
+    Ok(execute(api, http, &data_headers, &request).await)
+}
+
+/// Builds and authorizes the request that applies `change` to the namespace in the path.
+fn change_request(
+    api: &DataApi,
+    http: &HttpRequest<'_>,
+    data_headers: &DataHeaders,
+    change: NamespaceChange,
+) -> Result<Request, Problem> {
     let idempotency = data_headers.idempotency_key.as_ref();
     let idempotency = idempotency.map(|key| request_idempotency(key, http, &data_headers.conditions));
-    let request = Request {
+    let action = Action::Configure(change, idempotency.transpose()?);
+    Ok(Request {
         session: data_headers.session.clone(),
         timeout: data_headers.timeout.unwrap_or(api.settings.write_timeout),
-        ..http.request(
-            api,
-            namespace,
-            Action::Configure(change, idempotency.transpose()?),
-        )?
-    };
-    Ok(execute(api, http, &data_headers, &request).await)
+        ..http.request(api, http.namespace()?.clone(), action)?
+    })
 }
 
 async fn get(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
@@ -339,6 +374,7 @@ async fn execute(
     }
     let rendered = response.result.and_then(|output| {
         let mut rendered = match output.value {
+            QueryResult::Configuration(_) if http.verb == Delete => responses::no_content(),
             QueryResult::Configuration(_)
                 if !request.is_read() && !may_read(api, http, &request.namespace) =>
             {

@@ -60,6 +60,7 @@ fn put(number: u64) -> Transaction {
                 content,
                 context: None,
             },
+            expires_at: None,
         }],
         idempotency: None,
     }

@@ -21,6 +21,8 @@ fn detects_lost_increment() {
         commit.changes[0].delta = Delta::CounterTotals {
             increments: 4,
             decrements: 0,
+            is_first: false,
+            expiration: None,
         };
     });
     set_final_read(&mut evidence, "counter/a", &Observed::Total(4));

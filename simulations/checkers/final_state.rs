@@ -21,7 +21,7 @@ use crate::evidence::FinalRegion;
 use super::report::{RecordName, Report};
 use super::study::expectation::{Expectation, content};
 use super::study::reference::{final_state, is_discarded};
-use super::study::{Journal, RecordNumber, RowNumber, RowState, Study};
+use super::study::{ChangeNumber, Journal, RecordNumber, RowNumber, RowState, Study};
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     if !study.has_logs() {
@@ -155,10 +155,16 @@ impl<'a> Expected<'a> {
         }
     }
 
-    /// Returns whether the row should exist in storage. Counter rows are never removed.
+    /// Returns whether the row should exist in storage. A reset counter remains until it is purged.
     fn is_stored(&self, number: RowNumber) -> bool {
         let record = self.journal.record(self.journal.row(number).record).id;
-        record.record_type == RecordType::Counter || !self.states[number.0].live().is_empty()
+        let mut changes = self.journal.row(number).changes.iter();
+        let is_purge = |change: &ChangeNumber| matches!(self.journal.change(*change).delta, Delta::Purge(_));
+        match &self.states[number.0] {
+            RowState::Total(_) => true,
+            RowState::Live(_) if record.record_type == RecordType::Counter => !changes.any(is_purge),
+            RowState::Live(live) => !live.is_empty(),
+        }
     }
 
     fn row_id(&self, number: RowNumber) -> RowId {

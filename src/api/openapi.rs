@@ -293,6 +293,11 @@ fn response_headers(endpoint: &Endpoint) -> Value {
         "The version of the last write, if any, or of the returned value. Opaque, and sortable as text",
     );
     add(
+        has_tag && !writes,
+        "Atoll-Expires-At",
+        "The time at which the value expires (RFC 3339). Absent if the value has no TTL",
+    );
+    add(
         endpoint.is_register(),
         "Atoll-Context",
         "With the `siblings` policy: the causal context to send with the next write",

@@ -52,7 +52,13 @@ impl AuditHeads {
             prefix: PREFIX,
             after: None,
         };
-        let listed = reading::list(store, &listing, limits::LISTING_MAX, self.clock.now(), None)?;
+        let listed = reading::list(
+            store,
+            &listing,
+            limits::LISTING_MAX,
+            (self.clock.now(), self.identity.partitions),
+            None,
+        )?;
         let mut heads = Vec::new();
         for listed in listed.keys {
             let key = Key::new(&listed.key).map_err(|error| RegionError::Internal(error.to_string()))?;

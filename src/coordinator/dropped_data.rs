@@ -1,8 +1,9 @@
-//! Deletes the rows and settings of dropped namespaces (decision 0069).
+//! Deletes the rows and settings of dropped namespaces (decision 0069), and sweeps dropped sets and
+//! maps (decision 0070).
 //!
-//! Each partition leader deletes the rows that it has, with the same replicated changes that
-//! clients use. Rows that arrive later from a partitioned region appear in the namespace's usage,
-//! which triggers another pass. The resulting tombstones are purged like any others.
+//! Each partition leader deletes a namespace's rows with the same replicated changes that clients
+//! use. Rows that arrive later from a partitioned region appear in the namespace's usage, which
+//! triggers another pass. The resulting tombstones are purged like any others.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -15,19 +16,24 @@ use tokio::time::{Instant, timeout};
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
 use crate::coordinator::admitter::Admitter;
+use crate::model::digest::DigestSum;
 use crate::model::errors::RegionError;
 use crate::model::generations::deletion_of;
 use crate::model::ids::{Namespace, PartitionId};
 use crate::model::placement::SYSTEM_PARTITION;
-use crate::model::record::RecordId;
+use crate::model::record::RowId;
 use crate::model::request::{Transaction, WriteRequest};
+use crate::model::rows::{DropMarker, Row};
 use crate::model::usage::Usage;
+use crate::model::workspace::RowSource as _;
 use crate::partition::PartitionHandle;
 use crate::ports::store::{Family, Store};
 use crate::storage::Database;
-use crate::storage::partition::{ReadError, scan};
+use crate::storage::partition::{PurgeScan, ReadError, StoredRows, scan};
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external};
 use crate::topology::group_table::GroupTable;
+use crate::topology::local_replica::LocalReplica;
+use crate::topology::partition_table::PartitionTable;
 use crate::wire::keys::row::{KeyRange, RowKey};
 use crate::wire::values;
 
@@ -47,7 +53,9 @@ const THROTTLE: Throttle = Throttle::HALF.at_most(Duration::from_millis(100));
 /// Deletes dropped data from the partitions that this node leads.
 pub(crate) struct DroppedData {
     pub(crate) database: Database,
+    pub(crate) local_replica: Arc<LocalReplica>,
     pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) quotas: Arc<Quotas>,
     /// Indexed by partition ID.
@@ -60,6 +68,8 @@ struct DroppedDataWorker {
     /// The footprint that remained after the last pass over each dropped generation in each
     /// partition. Avoids scanning tombstones that wait to be purged.
     remaining: BTreeMap<(Namespace, PartitionId), u128>,
+    /// The digest that each partition had when it was last swept. Avoids reading idle partitions.
+    swept: BTreeMap<PartitionId, DigestSum>,
 }
 
 impl DroppedData {
@@ -67,8 +77,20 @@ impl DroppedData {
         let create = move || DroppedDataWorker {
             data: Arc::clone(&self),
             remaining: BTreeMap::new(),
+            swept: BTreeMap::new(),
         };
         supervisor.spawn_worker(Spec::new("dropped-data"), Schedule::every(POLL_INTERVAL), create);
+    }
+
+    fn may_write(&self, partition: PartitionId) -> bool {
+        self.groups.leads(partition) && !self.local_replica.delays_writes(partition)
+    }
+
+    fn led_partitions(&self) -> Vec<PartitionId> {
+        self.partitions
+            .ids()
+            .filter(|partition| self.may_write(*partition))
+            .collect()
     }
 
     fn usage(&self, stored: &Namespace, partition: PartitionId) -> Usage {
@@ -79,26 +101,68 @@ impl DroppedData {
     /// Deletes the dropped records that are stored under `stored` in one partition. In the system
     /// namespace, these are the settings of dropped generations.
     async fn delete(&self, stored: &Namespace, partition: PartitionId) -> Result<(), RegionError> {
-        let mut unread = Some(RowKey::namespace_range(partition, stored));
-        while let Some(range) = unread {
-            let started = Instant::now();
-            let (store, namespaces) = (Arc::clone(&self.database.store), Arc::clone(&self.namespaces));
-            let reading = self.database.blocking.run(move || {
-                let is_dropped = |record: &RecordId| {
-                    namespaces.is_dropped(&record.namespace) || namespaces.is_dropped_setting(record)
+        let namespaces = Arc::clone(&self.namespaces);
+        let deletion = move |id: RowId, row: &Row| {
+            let is_dropped =
+                namespaces.is_dropped(&id.record.namespace) || namespaces.is_dropped_setting(&id.record);
+            is_dropped.then(|| deletion_of(id, row))?
+        };
+        self.rewrite(partition, RowKey::namespace_range(partition, stored), deletion)
+            .await
+    }
+
+    /// Purges the dropped members and fields of a partition, and then their drop markers.
+    async fn sweep(&self, partition: PartitionId) -> Result<(), RegionError> {
+        let mut markers = PurgeScan::drop_markers(partition);
+        loop {
+            let reading = self.read(move |store| Ok((markers.next_batch(store)?, markers)));
+            let (batch, rest) = reading.await?;
+            let Some(batch) = batch else { return Ok(()) };
+            markers = rest;
+            for id in batch.rows {
+                let key = id.clone();
+                let row = self
+                    .read(move |store| StoredRows { store, partition }.row(&key))
+                    .await?;
+                let Some(marker) = DropMarker::from_row(row) else {
+                    continue;
                 };
-                next_batch(store.as_ref(), &range, is_dropped)
-            });
-            let batch = reading
-                .await
-                .map_err(|error| RegionError::Internal(error.to_string()))??;
-            unread = batch.unread;
+                let (parts, last) = (
+                    RowKey::parts_range(partition, &id.record, None),
+                    marker.finish_sweep(id),
+                );
+                self.rewrite(partition, parts, move |id, row| marker.sweep(id, row))
+                    .await?;
+                self.commit(partition, vec![last]).await?;
+            }
+        }
+    }
+
+    /// Commits the writes that `plan` returns for the rows in `range`, in batches.
+    async fn rewrite(
+        &self,
+        partition: PartitionId,
+        mut range: KeyRange,
+        plan: impl Fn(RowId, &Row) -> Option<WriteRequest> + Clone + Send + Sync + 'static,
+    ) -> Result<(), RegionError> {
+        loop {
+            let (started, plan) = (Instant::now(), plan.clone());
+            let batch = self.read(move |store| next_batch(store, &range, plan)).await?;
             if !batch.writes.is_empty() {
                 self.commit(partition, batch.writes).await?;
             }
+            let Some(unread) = batch.unread else { return Ok(()) };
+            range = unread;
             THROTTLE.pause(started).await;
         }
-        Ok(())
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn Store) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, RegionError> {
+        let result = self.database.run(read).await;
+        Ok(result.map_err(|error| RegionError::Internal(error.to_string()))??)
     }
 
     async fn commit(&self, partition: PartitionId, writes: Vec<WriteRequest>) -> Result<(), RegionError> {
@@ -120,7 +184,7 @@ impl DroppedData {
 
     async fn delete_settings(&self) -> Result<(), RegionError> {
         let is_due = &self.namespaces.has_dropped_settings;
-        if !self.groups.leads(SYSTEM_PARTITION) || !is_due.swap(false, Ordering::AcqRel) {
+        if !self.may_write(SYSTEM_PARTITION) || !is_due.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
         let deleted = self.delete(&Namespace::system(), SYSTEM_PARTITION).await;
@@ -130,6 +194,28 @@ impl DroppedData {
 
 impl Worker for DroppedDataWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        let swept = self.sweep_collections().await;
+        let result = swept.and(self.delete_namespaces(activity).await);
+        result.map(|()| Next::Scheduled).map_err(external)
+    }
+}
+
+impl DroppedDataWorker {
+    async fn sweep_collections(&mut self) -> Result<(), RegionError> {
+        let (data, mut result) = (&self.data, Ok(()));
+        for partition in data.led_partitions() {
+            let digest = data.partitions.read(partition, |view| view.digest_root);
+            if self.swept.get(&partition) != Some(&digest) {
+                match data.sweep(partition).await {
+                    Ok(()) => _ = self.swept.insert(partition, digest),
+                    Err(error) => result = Err(error),
+                }
+            }
+        }
+        result
+    }
+
+    async fn delete_namespaces(&mut self, activity: &Activity) -> Result<(), RegionError> {
         let (data, dropped) = (&self.data, self.data.quotas.dropped());
         self.remaining
             .retain(|(stored, _), _| dropped.contains_key(stored));
@@ -138,8 +224,7 @@ impl Worker for DroppedDataWorker {
             .fold(0, |total, usage| usage.records.saturating_add(total));
         let (mut result, mut done) = (data.delete_settings().await, 0_u64);
         for stored in dropped.keys() {
-            let partitions = data.handles.iter().map(PartitionHandle::partition);
-            for partition in partitions.filter(|partition| data.groups.leads(*partition)) {
+            for partition in data.led_partitions() {
                 let (usage, key) = (data.usage(stored, partition), (stored.clone(), partition));
                 // Object tags and delete markers can increase the footprint without being data.
                 let remaining = self.remaining.get(&key).copied().unwrap_or(0);
@@ -156,11 +241,11 @@ impl Worker for DroppedDataWorker {
                     .insert(key, data.usage(stored, partition).footprint);
             }
         }
-        result.map(|()| Next::Scheduled).map_err(external)
+        result
     }
 }
 
-/// The deletions for consecutive rows.
+/// The writes for consecutive rows.
 struct Batch {
     writes: Vec<WriteRequest>,
     /// The rows that follow the batch, if any.
@@ -170,7 +255,7 @@ struct Batch {
 fn next_batch(
     store: &dyn Store,
     range: &KeyRange,
-    is_dropped: impl Fn(&RecordId) -> bool,
+    plan: impl Fn(RowId, &Row) -> Option<WriteRequest>,
 ) -> Result<Batch, ReadError> {
     let (mut writes, mut unread, mut rows, mut bytes) = (Vec::new(), None, 0, 0);
     scan(store, Family::Rows, range, |key, value| {
@@ -182,10 +267,8 @@ fn next_batch(
         }
         rows += 1;
         let id = RowKey::decode(key)?.row;
-        if is_dropped(&id.record) {
-            let row = values::decode_row(id.record.record_type, value)?;
-            writes.extend(deletion_of(id, &row));
-        }
+        let row = values::decode_row(id.record.record_type, value)?;
+        writes.extend(plan(id, &row));
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(Batch { writes, unread })

@@ -84,6 +84,7 @@ mod tests {
             policy: ConflictPolicy::Lww,
             precondition: Precondition::None,
             operation: Operation::ResetCounter,
+            expires_at: None,
         }
     }
 

@@ -16,13 +16,10 @@ use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::record::{RecordType, RowId};
 use crate::model::request::Query;
 use crate::model::results::QueryResult;
-use crate::model::rows::Row;
 use crate::model::usage::NamespaceUsage;
-use crate::model::workspace::RowSource as _;
 use crate::partition::{objects, reading};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::storage::Database;
-use crate::storage::partition::StoredRows;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
 use crate::wire::keys::names::Listing;
@@ -43,10 +40,14 @@ impl Reader {
         let store = self.database.store.as_ref();
         let mut id = id.clone();
         id.record.namespace = self.namespaces.stored_name(&id.record.namespace);
-        let row = StoredRows { store, partition }.row(&id)?;
-        Ok(QueryResult::Row(
-            row.unwrap_or_else(|| Row::empty(id.record.record_type)),
-        ))
+        let now = self.clock.now();
+        reading::Reader {
+            store,
+            partition,
+            now,
+        }
+        .row(&id)
+        .map(QueryResult::Row)
     }
 
     /// Runs a cheap query inline, and any other query as a scan.
@@ -112,8 +113,12 @@ impl Reader {
         };
         Ok(match query {
             Query::Parts(record, page) => {
-                let partition = scope.single_partition();
-                let reader = reading::Reader { store, partition };
+                let (partition, now) = (scope.single_partition(), self.clock.now());
+                let reader = reading::Reader {
+                    store,
+                    partition,
+                    now,
+                };
                 match record.record_type {
                     RecordType::Map => QueryResult::Fields(reader.fields(record, page)?),
                     _ => QueryResult::Members(reader.members(record, page)?),
@@ -133,7 +138,7 @@ impl Reader {
                     after: page.after.as_deref(),
                 };
                 let now = self.clock.now();
-                QueryResult::Keys(reading::list(store, &listing, page.limit, now, within)?)
+                QueryResult::Keys(reading::list(store, &listing, page.limit, (now, count), within)?)
             }
             Query::Objects(query) => objects::read(store, count, within, query)?,
             Query::Configuration(namespace) => QueryResult::Configuration(self.namespaces.get(namespace)),

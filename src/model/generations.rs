@@ -67,6 +67,8 @@ pub fn deletion_of(id: RowId, row: &Row) -> Option<WriteRequest> {
     let operation = match row {
         Row::Register(_) => has_data.then_some(Operation::DeleteRegister { context: None })?,
         Row::Counter(_) => has_data.then_some(Operation::ResetCounter)?,
+        // The sweep of the set or map removes its marker.
+        Row::Dropped(_) => return None,
         Row::Flag(_) => Operation::DeleteFlag,
         Row::Member(_) => Operation::UpdateSet {
             add: Vec::new(),

@@ -133,7 +133,7 @@ impl RecordId {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RowId {
     pub record: RecordId,
-    /// The member or field. `None` for registers and counters.
+    /// The member or field. `None` for single-row records and for the drop marker of a set or map.
     pub sub_key: Option<SubKey>,
 }
 

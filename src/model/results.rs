@@ -1,5 +1,6 @@
 //! Protocol-independent results of requests, as returned to the API and to other nodes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -132,6 +133,8 @@ pub enum ListedObject {
 pub struct MemberPage {
     /// Members in byte order.
     pub members: Vec<String>,
+    /// Expiration times of the members that have a TTL.
+    pub expirations: BTreeMap<String, WallTime>,
     /// Cursor for the next page. `None` on the last page.
     pub next: Option<String>,
 }
@@ -141,6 +144,8 @@ pub struct MemberPage {
 pub struct FieldPage {
     /// Field names and their JSON-encoded values, in byte order of the names.
     pub fields: Vec<(String, Bytes)>,
+    /// Expiration times of the fields that have a TTL.
+    pub expirations: BTreeMap<String, WallTime>,
     /// Cursor for the next page. `None` on the last page.
     pub next: Option<String>,
 }

@@ -9,6 +9,7 @@ mod objects;
 mod preparation;
 mod read_limits;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use crate::model::change::{Change, ChangeMeta, Commit, ConflictPolicy, Delta};
@@ -16,7 +17,9 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::SubKey;
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::{RecordId, RecordType, RowId};
-use crate::model::rows::{self, ConflictOutcome, LosingVersion, Row, Summary, TypeMismatch};
+use crate::model::rows::{
+    self, Collection, ConflictOutcome, DropMarker, LosingVersion, PartCounts, Row, Summary, TypeMismatch,
+};
 use crate::model::usage::Growth;
 
 pub use preparation::Preparation;
@@ -133,6 +136,16 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         Ok(self.row_entry(id)?.after.as_ref())
     }
 
+    /// Returns the part of a row that is visible at `now`, including pending changes. Returns
+    /// `None` if the row is not stored.
+    fn visible_row(&mut self, id: &RowId, now: WallTime) -> Result<Option<Cow<'_, Row>>, S::Error> {
+        let mut marker = None;
+        if Collection::for_type(id.record.record_type).is_some() && self.row(id)?.is_some() {
+            marker = DropMarker::from_row(self.row(&id.record.clone().row())?.cloned());
+        }
+        Ok(self.row(id)?.map(|row| row.visible_at(now, marker.as_ref())))
+    }
+
     fn row_entry(&mut self, id: &RowId) -> Result<&mut OverlayEntry<Row>, S::Error> {
         if !self.overlay.rows.contains_key(id) {
             let before = self.source.row(id)?;
@@ -210,8 +223,9 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             return self.update_object_summary(id, after);
         }
         let (has_parts, needs_undo) = (record.record_type.has_parts(), self.undo.is_some());
-        // The part count changes only when a row is created or removed.
-        if has_parts && row_before.existed == after.is_some() {
+        // Overwriting a part usually leaves the counts unchanged.
+        let counts = PartCounts::for_row(after);
+        if has_parts && row_before.counts == counts {
             return Ok(());
         }
         let stored = |source: &S| match has_parts {
@@ -221,16 +235,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         let entry = self.summary(record, stored)?;
         let old = needs_undo.then(|| entry.after.clone());
         entry.after = if has_parts {
-            let count = match &entry.after {
-                Some(Summary::Parts { count }) => *count,
-                _ => 0,
-            };
-            let count = if after.is_some() {
-                count + 1
-            } else {
-                count.saturating_sub(1)
-            };
-            (count > 0).then_some(Summary::Parts { count })
+            Summary::with_counts(entry.after.as_ref(), row_before.counts, counts)
         } else {
             after.and_then(Row::summary)
         };
@@ -347,7 +352,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
 
 /// Properties of a row's previous state that are needed to update the summary.
 struct RowBefore {
-    existed: bool,
+    counts: PartCounts,
     /// The stored summary of a single-row record, which can always be derived from its row.
     /// Summaries of multi-row records hold a row count and must be read from the store.
     summary: Option<Summary>,
@@ -356,7 +361,7 @@ struct RowBefore {
 impl RowBefore {
     fn from_row(row: Option<&Row>) -> Self {
         Self {
-            existed: row.is_some(),
+            counts: PartCounts::for_row(row),
             summary: row.and_then(Row::summary),
         }
     }

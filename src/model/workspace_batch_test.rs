@@ -37,6 +37,7 @@ fn write(key: &str, operation: Operation) -> WriteRequest {
         policy: ConflictPolicy::Lww,
         precondition: Precondition::None,
         operation,
+        expires_at: None,
     }
 }
 

@@ -159,6 +159,7 @@ fn request(operation: Operation) -> WriteRequest {
         policy: ConflictPolicy::Lww,
         precondition: Precondition::None,
         operation,
+        expires_at: None,
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests dropping namespaces in single-node and multi-node regions.
+//! Tests dropping namespaces, sets and maps in single-node and multi-node regions.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -297,6 +297,61 @@ async fn latest_of_concurrent_drops_wins() {
     until(async || cluster.nodes().iter().all(is_reclaimed)).await;
     for node in cluster.nodes() {
         assert_eq!(keys(node, "shop").await, ["third"; 5]);
+    }
+    cluster.stop().await;
+}
+
+/// Returns the number of client rows in a node's store, including tombstones and drop markers.
+fn stored_rows(node: &ClusterNode) -> usize {
+    let (store, mut count) = (&node.handles().database.store, 0);
+    let mut visit = |key: &[u8], _: &[u8]| {
+        count += usize::from(!RowKey::decode(key).unwrap().row.record.namespace.is_system());
+        ControlFlow::Continue(())
+    };
+    store.scan(Family::Rows, &[], &[u8::MAX], &mut visit).unwrap();
+    count
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dropped_and_expired_records_leave_no_rows_in_any_region() {
+    let cluster = TestCluster::two_regions()
+        .tables("[storage]\npurge_interval_ms = 100")
+        .start()
+        .await;
+    let (eu, us) = (cluster.node("eu-1"), cluster.node("us-1"));
+    write_every_type(eu, "gone", "k").await;
+    let members: Vec<String> = (0..700).map(|n| n.to_string()).collect();
+    eu.write("POST /v1/data/shop/sets/k", &json!({"add": members}).to_string())
+        .await;
+    eu.write("POST /v1/data/shop/maps/k", r#"{"set": {"a": 1, "b": 2}}"#)
+        .await;
+    cluster.converge().await;
+
+    us.set_partitioned("eu", true).await;
+    for target in ["shop/sets/k", "shop/maps/k", "gone"] {
+        eu.write(&format!("DELETE /v1/data/{target}"), "").await;
+    }
+    // Sweeping does not depend on other regions.
+    until(async || read(eu, "/shop").await["used_records"] == 0).await;
+    us.write("PUT /v1/data/shop/sets/k/5", "").await;
+    us.write("PUT /v1/data/shop/maps/k/b", "3").await;
+    for node in [eu, us] {
+        for (target, body) in [
+            ("POST /v1/data/shop/counters/brief", r#"{"add": 1}"#),
+            ("POST /v1/data/shop/sets/brief", r#"{"add": ["a"]}"#),
+            ("POST /v1/data/shop/maps/brief", r#"{"set": {"a": 1}}"#),
+            ("PUT /v1/data/shop/flags/brief", r#"{"enabled": true}"#),
+        ] {
+            node.write(&format!("{target}?ttl_seconds=1"), body).await;
+        }
+    }
+
+    us.set_partitioned("eu", false).await;
+    until(async || cluster.nodes().iter().all(|node| stored_rows(node) == 2)).await;
+    cluster.converge().await;
+    for node in cluster.nodes() {
+        assert_eq!(read(node, "/shop/sets/k").await["members"], json!(["5"]));
+        assert_eq!(read(node, "/shop/maps/k").await["fields"], json!({"b": 3}));
     }
     cluster.stop().await;
 }

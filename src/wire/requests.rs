@@ -177,6 +177,7 @@ fn check_write(write: &WriteRequest) -> Result<(), DecodeError> {
         }
         Operation::DeleteRegister { context } => check_context(context.as_deref()),
         Operation::UpdateMap { set, .. } => set.iter().try_for_each(|(_, value)| check_value(value)),
+        Operation::Sweep(_) => reject("it contains an internal operation"),
         Operation::PutObject { version, .. } => check_object(version),
         Operation::UpdateUpload { set, .. } => set.iter().try_for_each(|(_, part)| check_object(part)),
         Operation::TagObject { tags, .. } if pair_bytes(tags) > limits::OBJECT_TEXT_BYTES_MAX => {

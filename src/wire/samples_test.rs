@@ -44,6 +44,8 @@ fn deltas() -> Vec<Delta> {
         Delta::CounterTotals {
             increments: 70_000,
             decrements: 3,
+            is_first: false,
+            expiration: None,
         },
         Delta::CounterFloors {
             floors: vec![(replica("eu", 2), 5, 0)],

@@ -302,25 +302,27 @@ impl<'a> Journal<'a> {
     }
 
     /// Computes the amount of each counter addition. Changes carry running totals, so the amount is
-    /// the difference from the same replica's previous change.
+    /// the difference from the same replica's previous change, unless the totals restart.
     fn compute_amounts(&mut self) {
         for row in &self.rows {
-            let mut additions: Vec<(Dot, ChangeNumber, i128)> = Vec::new();
+            let mut additions: Vec<(Dot, ChangeNumber, i128, bool)> = Vec::new();
             for number in &row.changes {
                 let change = &self.changes[number.0];
                 if let Delta::CounterTotals {
                     increments,
                     decrements,
+                    is_first,
+                    ..
                 } = change.delta
                 {
                     let total = i128::from(*increments) - i128::from(*decrements);
-                    additions.push((change.dot, *number, total));
+                    additions.push((change.dot, *number, total, *is_first));
                 }
             }
             additions.sort_unstable();
             let mut before: Option<(ReplicaId, i128)> = None;
-            for (dot, number, total) in additions {
-                let same_replica = before.filter(|(replica, _)| *replica == dot.replica);
+            for (dot, number, total, is_first) in additions {
+                let same_replica = before.filter(|(replica, _)| *replica == dot.replica && !is_first);
                 self.changes[number.0].amount = total - same_replica.map_or(0, |(_, total)| total);
                 before = Some((dot.replica, total));
             }

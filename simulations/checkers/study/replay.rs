@@ -3,6 +3,7 @@
 
 use atoll::model::change::{ConflictPolicy, Delta, Replaces};
 use atoll::model::object::NULL_VERSION;
+use atoll::model::record::RecordType;
 
 use super::expectation::is_equal;
 use super::journal::{ChangeNumber, Journal, RecordNumber, RegionLogs, RowNumber};
@@ -156,6 +157,10 @@ impl Replay {
                 } else {
                     RowState::Total(total)
                 }
+            }
+            // Purging the tombstones of a counter leaves its value unchanged.
+            Delta::Purge(purge) if purge.record_type == RecordType::Counter => {
+                before.cloned().unwrap_or(RowState::Live(Vec::new()))
             }
             delta => {
                 let live = before.map_or(&[][..], RowState::live);

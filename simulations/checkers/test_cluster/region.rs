@@ -206,6 +206,7 @@ pub(super) fn to_write_request(operation: &Operation) -> WriteRequest {
         },
         precondition,
         operation,
+        expires_at: None,
     }
 }
 

@@ -15,6 +15,11 @@ use super::types::{
 use super::{Client, ClientError, Request, RequestPath, absent_as_none};
 use crate::model::ids::{Namespace, SubKey};
 
+fn with_ttl(path: RequestPath, ttl_seconds: Option<u64>) -> RequestPath {
+    let ttl = ttl_seconds.map(|seconds| seconds.to_string());
+    path.query_optional("ttl_seconds", ttl.as_deref())
+}
+
 impl Client {
     /// Writes a register.
     pub(crate) async fn register_put(
@@ -24,10 +29,7 @@ impl Client {
         options: &PutOptions<'_>,
     ) -> Result<Receipt, ClientError> {
         let operation = || record.describe("put", RecordKind::Registers);
-        let ttl = options.ttl_seconds.map(|seconds| seconds.to_string());
-        let path = record
-            .path(RecordKind::Registers)?
-            .query_optional("ttl_seconds", ttl.as_deref());
+        let path = with_ttl(record.path(RecordKind::Registers)?, options.ttl_seconds);
         let mut request = Request::new(Method::PUT, path);
         request.set_header(CONTENT_TYPE, options.content_type)?;
         request.set_header("atoll-context", options.context)?;
@@ -101,33 +103,35 @@ impl Client {
         self.send_json(Request::get(path), &operation).await
     }
 
-    /// Posts a JSON update to a record and returns the parsed response.
+    /// Posts a JSON update to a record and returns the parsed response. The written values expire
+    /// after `ttl_seconds`, if given.
     pub(crate) async fn change_record<T: DeserializeOwned>(
         &self,
         action: &str,
         kind: RecordKind,
         record: RecordName<'_>,
-        change: &impl Serialize,
+        (change, ttl_seconds): (&impl Serialize, Option<u64>),
         idempotency_key: Option<&str>,
     ) -> Result<T, ClientError> {
         let operation = record.describe(action, kind);
-        let mut request = Request::json(Method::POST, record.path(kind)?, change);
+        let mut request = Request::json(Method::POST, with_ttl(record.path(kind)?, ttl_seconds), change);
         request.set_header("idempotency-key", idempotency_key)?;
         self.send_json(request, &operation).await
     }
 
-    /// Replaces a record with `json`, or deletes it if `json` is `None`.
+    /// Replaces a record with a JSON value and an optional TTL in seconds, or deletes it if `json`
+    /// is `None`.
     pub(crate) async fn write_record(
         &self,
         action: &str,
         kind: RecordKind,
         record: RecordName<'_>,
-        json: Option<&Value>,
+        json: Option<(&Value, Option<u64>)>,
     ) -> Result<Receipt, ClientError> {
         let operation = || record.describe(action, kind);
         let path = record.path(kind)?;
         let request = match json {
-            Some(json) => Request::json(Method::PUT, path, json),
+            Some((json, ttl_seconds)) => Request::json(Method::PUT, with_ttl(path, ttl_seconds), json),
             None => Request::new(Method::DELETE, path),
         };
         Ok(Receipt::from(&self.send(request, &operation).await?))

@@ -17,6 +17,7 @@ pub(crate) enum CounterCommand {
     #[command(after_help = "\
 Examples:
   atoll counter add visits home
+  atoll counter add limits alice --ttl-seconds 60
   atoll counter add stock bolts -12 --idempotency-key order-4711")]
     Add {
         #[command(flatten)]
@@ -24,6 +25,9 @@ Examples:
         /// Amount to add
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         n: i64,
+        /// Expire the counter after this many seconds, unless it already has a TTL
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+        ttl_seconds: Option<u64>,
         #[command(flatten)]
         idempotency: IdempotencyArgs,
     },
@@ -58,11 +62,18 @@ pub(crate) async fn run(command: CounterCommand, context: &mut Context) -> Resul
         CounterCommand::Add {
             record,
             n,
+            ttl_seconds,
             idempotency,
         } => {
             let key = idempotency.key();
             let change = json!({"add": n});
-            let added = client.change_record("add to", Counters, record.name(), &change, Some(&key));
+            let added = client.change_record(
+                "add to",
+                Counters,
+                record.name(),
+                (&change, ttl_seconds),
+                Some(&key),
+            );
             added.await.map_err(|error| args::with_retry_hint(error, &key))?
         }
         CounterCommand::Get { record } => {

@@ -1,6 +1,6 @@
 //! `atoll flag`: Boolean flags that every region can enable or disable.
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -19,15 +19,19 @@ pub(crate) enum FlagCommand {
         record: RecordArgs,
     },
     /// Enable the flag; wins over a concurrent disable in another region
-    Enable {
-        #[command(flatten)]
-        record: RecordArgs,
-    },
+    Enable(WriteArgs),
     /// Disable the flag; cancels only the enables that the endpoint's region has seen
-    Disable {
-        #[command(flatten)]
-        record: RecordArgs,
-    },
+    Disable(WriteArgs),
+}
+
+/// Arguments of `flag enable` and `flag disable`.
+#[derive(Debug, Args)]
+pub(crate) struct WriteArgs {
+    #[command(flatten)]
+    record: RecordArgs,
+    /// Expire the flag after this many seconds
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    ttl_seconds: Option<u64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,14 +41,19 @@ struct Flag {
 
 /// Runs `flag`.
 pub(crate) async fn run(command: FlagCommand, context: &mut Context) -> Result<Outcome, CliError> {
-    let (record, action, enabled) = match command {
+    let (args, action, enabled) = match command {
         FlagCommand::Get { record } => return get(&record, context).await,
-        FlagCommand::Enable { record } => (record, "enable", true),
-        FlagCommand::Disable { record } => (record, "disable", false),
+        FlagCommand::Enable(args) => (args, "enable", true),
+        FlagCommand::Disable(args) => (args, "disable", false),
     };
     let client = context.connection.client()?;
     let state = json!({"enabled": enabled});
-    let writing = client.write_record(action, Flags, record.name(), Some(&state));
+    let writing = client.write_record(
+        action,
+        Flags,
+        args.record.name(),
+        Some((&state, args.ttl_seconds)),
+    );
     let receipt = writing.await?;
     context.show_if_json(&receipt)?;
     Ok(Outcome::Success)

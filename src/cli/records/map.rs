@@ -41,6 +41,11 @@ pub(crate) enum MapCommand {
         #[arg(required = true, value_parser = parse_sub_key, allow_negative_numbers = true)]
         fields: Vec<SubKey>,
     },
+    /// Drop the whole map; fields written concurrently in other regions remain
+    Drop {
+        #[command(flatten)]
+        record: RecordArgs,
+    },
     /// List the fields in byte order: field, tab, JSON; with --json one object per line
     Fields(FieldsArgs),
 }
@@ -56,6 +61,9 @@ pub(crate) struct MapSetArgs {
     /// The value as JSON; `-` reads it from stdin, `@FILE` from a file
     #[arg(allow_negative_numbers = true)]
     value: OsString,
+    /// Expire the field after this many seconds
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    ttl_seconds: Option<u64>,
 }
 
 /// Arguments of `map fields`.
@@ -118,7 +126,7 @@ pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<Ou
             Ok(Outcome::Success)
         }
         MapCommand::Remove { record, fields } => {
-            let changed = send(&record, &MapChange::Remove(&fields), context).await?;
+            let changed = send(&record, &MapChange::Remove(&fields), None, context).await?;
             if context.connection.json {
                 context.output.json(&changed)?;
             } else if let Some(removed) = changed.removed {
@@ -128,6 +136,12 @@ pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<Ou
             }
             Ok(Outcome::Success)
         }
+        MapCommand::Drop { record } => {
+            let client = context.connection.client()?;
+            let receipt = client.write_record("drop", Maps, record.name(), None).await?;
+            context.show_if_json(&receipt)?;
+            Ok(Outcome::Success)
+        }
         MapCommand::Fields(args) => fields(args, context).await,
     }
 }
@@ -135,7 +149,7 @@ pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<Ou
 async fn set(args: MapSetArgs, context: &mut Context) -> Result<Outcome, CliError> {
     let value = parse_json(&ValueSource::parse(args.value).read_text(limits::VALUE_BYTES_MAX)?)?;
     let change = MapChange::Set(BTreeMap::from([(args.field.as_str(), &*value)]));
-    let changed = send(&args.record, &change, context).await?;
+    let changed = send(&args.record, &change, args.ttl_seconds, context).await?;
     context.show_if_json(&changed)?;
     Ok(Outcome::Success)
 }
@@ -143,10 +157,11 @@ async fn set(args: MapSetArgs, context: &mut Context) -> Result<Outcome, CliErro
 async fn send(
     record: &RecordArgs,
     change: &MapChange<'_>,
+    ttl_seconds: Option<u64>,
     context: &Context,
 ) -> Result<MapChanged, CliError> {
     let client = context.connection.client()?;
-    let changed = client.change_record("change", Maps, record.name(), change, None);
+    let changed = client.change_record("change", Maps, record.name(), (change, ttl_seconds), None);
     Ok(changed.await?)
 }
 

@@ -26,9 +26,20 @@ pub(crate) enum SetCommand {
 Examples:
   atoll set add carts alice milk bread
   seq 1000000 | atoll set add numbers all -")]
-    Add(ChangeArgs),
+    Add {
+        #[command(flatten)]
+        args: ChangeArgs,
+        /// Expire the members after this many seconds
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+        ttl_seconds: Option<u64>,
+    },
     /// Remove members
     Remove(ChangeArgs),
+    /// Drop the whole set; members written concurrently in other regions remain
+    Drop {
+        #[command(flatten)]
+        record: RecordArgs,
+    },
     /// List the members in byte order, one per line, escaped as keys are by `atoll keys`
     Members(MembersArgs),
     /// Check whether the set contains a member; prints true (exit code 0) or false (exit code 1)
@@ -70,7 +81,7 @@ pub(crate) struct MembersArgs {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Direction {
-    Add,
+    Add { ttl_seconds: Option<u64> },
     Remove,
 }
 
@@ -96,8 +107,14 @@ struct MembersPage {
 /// Runs `set`.
 pub(crate) async fn run(command: SetCommand, context: &mut Context) -> Result<Outcome, CliError> {
     match command {
-        SetCommand::Add(args) => change(args, Direction::Add, context).await,
+        SetCommand::Add { args, ttl_seconds } => change(args, Direction::Add { ttl_seconds }, context).await,
         SetCommand::Remove(args) => change(args, Direction::Remove, context).await,
+        SetCommand::Drop { record } => {
+            let client = context.connection.client()?;
+            let receipt = client.write_record("drop", Sets, record.name(), None).await?;
+            context.show_if_json(&receipt)?;
+            Ok(Outcome::Success)
+        }
         SetCommand::Members(args) => members(args, context).await,
         SetCommand::Contains { record, member } => {
             let client = context.connection.client()?;
@@ -149,7 +166,7 @@ async fn change(args: ChangeArgs, direction: Direction, context: &mut Context) -
         batcher.change_all(args.members.iter().cloned()).await
     };
     let (count, verb) = match direction {
-        Direction::Add => (batcher.changed.added, "added"),
+        Direction::Add { .. } => (batcher.changed.added, "added"),
         Direction::Remove => (batcher.changed.removed, "removed"),
     };
     if context.connection.json {
@@ -219,13 +236,13 @@ impl MemberBatcher<'_> {
         }
         let members = std::mem::take(&mut self.batch);
         self.batch_bytes = 0;
-        let change = match self.direction {
-            Direction::Add => json!({ "add": members }),
-            Direction::Remove => json!({ "remove": members }),
+        let (change, ttl_seconds) = match self.direction {
+            Direction::Add { ttl_seconds } => (json!({ "add": members }), ttl_seconds),
+            Direction::Remove => (json!({ "remove": members }), None),
         };
-        let changing = self
-            .client
-            .change_record("change", Sets, self.record.name(), &change, None);
+        let changing =
+            self.client
+                .change_record("change", Sets, self.record.name(), (&change, ttl_seconds), None);
         let changed: SetChanged = changing.await?;
         let sum = |total: Option<u64>, more: Option<u64>| Some(total? + more?);
         self.changed.added = sum(self.changed.added, changed.added);

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::bucket::BucketRevision;
 use crate::model::change::ConflictPolicy;
+use crate::model::hlc::WallTime;
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
@@ -68,6 +69,9 @@ pub struct WriteRequest {
     /// returns `true`.
     pub precondition: Precondition,
     pub operation: Operation,
+    /// Expiration time of the counter, flag, members or fields that the operation writes. A
+    /// register's expiration time is part of its content.
+    pub expires_at: Option<WallTime>,
 }
 
 impl WriteRequest {
@@ -80,6 +84,21 @@ impl WriteRequest {
             policy: ConflictPolicy::Lww,
             precondition,
             operation,
+            expires_at: None,
+        }
+    }
+
+    /// Sets the expiration time of the values that the write stores.
+    #[must_use]
+    pub fn expiring_at(mut self, expires_at: Option<WallTime>) -> Self {
+        *self.expires_at_mut() = expires_at;
+        self
+    }
+
+    fn expires_at_mut(&mut self) -> &mut Option<WallTime> {
+        match &mut self.operation {
+            Operation::PutRegister { content, .. } => &mut content.expires_at,
+            _ => &mut self.expires_at,
         }
     }
 
@@ -102,9 +121,11 @@ impl WriteRequest {
             | Operation::UpdateSet { .. }
             | Operation::UpdateMap { .. }
             | Operation::PutFlag { .. } => Permission::PutRecord,
-            Operation::DeleteRegister { .. } | Operation::ResetCounter | Operation::DeleteFlag => {
-                Permission::DeleteRecord
-            }
+            Operation::DeleteRegister { .. }
+            | Operation::ResetCounter
+            | Operation::DeleteFlag
+            | Operation::Drop(_)
+            | Operation::Sweep(_) => Permission::DeleteRecord,
             Operation::PutObject { .. } | Operation::UpdateUpload { .. } => Permission::PutObject,
             Operation::RemoveObjectVersion { .. } | Operation::ExpireVersion { .. } => {
                 Permission::DeleteObjectVersion
@@ -200,8 +221,8 @@ impl Transaction {
     /// Postpones expiration times by `waited`, because a TTL starts when the write executes.
     pub fn postpone(&mut self, waited: Duration) {
         for write in &mut self.writes {
-            if let Operation::PutRegister { content, .. } = &mut write.operation {
-                content.expires_at = content.expires_at.map(|at| at.plus(waited));
+            if let Some(expires_at) = write.expires_at_mut() {
+                *expires_at = expires_at.plus(waited);
             }
         }
     }

@@ -255,6 +255,7 @@ fn request(world: &World, action: &Action, value: &str) -> WriteRequest {
         policy,
         precondition: Precondition::None,
         operation,
+        expires_at: None,
     }
 }
 

@@ -1,29 +1,58 @@
-//! Resettable PN-counter. Stores each replica's increment and decrement totals. Each total also has
-//! a floor, which is the amount that resets have canceled.
+//! Resettable PN-counter with expiration (decisions 0012 and 0070).
 //!
-//! The totals and floors are all grow-only counters, so a merge takes the per-replica maximum and
-//! is idempotent. They use `crdts::VClock` directly because `crdts::PNCounter`, which wraps it,
-//! does not expose its entries.
+//! Each replica has a *contribution* with its increment and decrement totals. A reset raises the
+//! contribution's floor, which is the part of the totals that no longer counts. An expiration is a
+//! floor that takes effect at a given time. Totals and floors only grow, so they merge by maximum.
+//!
+//! A replica never adds to a contribution that it has seen fully reset or expired. It starts a new
+//! contribution from zero instead. A fully reset contribution is therefore a tombstone, which can
+//! be purged once the reset is stable.
 
-use crdts::{CmRDT, CvRDT, VClock};
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use crate::model::change::ChangeMeta;
+use crate::model::change::{ChangeMeta, has_expired};
 use crate::model::hlc::WallTime;
 use crate::model::ids::ReplicaId;
 use crate::model::mutation::{self, Mutation};
-use crate::model::record::Version;
+use crate::model::record::{RowId, Version};
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
-use crate::model::rows::{Delta, JoinedVectors, LosingVersion, Operation, Row, RowRules, Summary};
-use crate::model::vector::Dot;
+use crate::model::rows::{Delta, JoinedVectors, LosingVersion, Operation, Purge, Row, RowRules, Summary};
+use crate::model::vector::{Dot, VersionVector};
+
+/// Sums of increments and of decrements. The totals of one contribution grow together, so the
+/// lexicographic order is their chronological order.
+type Totals = (u64, u64);
+
+/// A replica with its increment and decrement totals.
+pub type ReplicaTotals = (ReplicaId, u64, u64);
 
 /// Stored state of a counter.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CounterRow {
-    increments: VClock<ReplicaId>,
-    decrements: VClock<ReplicaId>,
-    increment_floors: VClock<ReplicaId>,
-    decrement_floors: VClock<ReplicaId>,
+    /// One contribution per replica, sorted by replica.
+    contributions: Vec<Contribution>,
+}
+
+/// Consecutive additions by one replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Contribution {
+    /// Identifies the first addition.
+    first: Dot,
+    totals: Totals,
+    /// The highest floor and the reset that set it.
+    reset: Option<(Totals, Dot)>,
+    /// Floors that take effect at the given times. All are higher than the floor in `reset`.
+    expirations: BTreeMap<WallTime, Totals>,
+}
+
+/// The expiration that an addition sets or extends to itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CounterExpiration {
+    pub at: WallTime,
+    /// The additions of other replicas that expire together with those of the origin.
+    pub others: Vec<ReplicaTotals>,
 }
 
 /// BLAKE3 domain separation context for entity tags.
@@ -34,113 +63,209 @@ const TAG_DIGITS: usize = 32;
 /// An addition would overflow a replica's 64-bit increment or decrement total.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error(
-    "the counter's cumulative additions in this region would reach 2^64; use a counter with a \
-     different key"
+    "the counter's cumulative additions in this region would reach 2^64; reset the counter, or \
+     use a different key"
 )]
 pub struct CounterOverflow;
 
+impl Contribution {
+    fn floor(&self) -> Totals {
+        self.reset.map(|(floor, _)| floor).unwrap_or_default()
+    }
+
+    fn is_reset(&self) -> bool {
+        self.totals <= self.floor()
+    }
+
+    fn with_replica(&self, (increments, decrements): Totals) -> ReplicaTotals {
+        (self.first.replica, increments, decrements)
+    }
+
+    /// Returns the highest floor that has taken effect by expiration at `now`.
+    fn expired_floor(&self, now: WallTime) -> Option<Totals> {
+        let expired = self
+            .expirations
+            .iter()
+            .filter(|(at, _)| has_expired(Some(**at), now));
+        expired.map(|(_, floor)| *floor).max()
+    }
+
+    fn raise_floor(&mut self, reset: Option<(Totals, Dot)>) {
+        self.reset = self.reset.max(reset);
+        let floor = self.floor();
+        self.expirations.retain(|_, expiring| *expiring > floor);
+    }
+
+    fn expire(&mut self, at: WallTime, totals: Totals) {
+        if totals > self.floor() {
+            let expiring = self.expirations.entry(at).or_default();
+            *expiring = totals.max(*expiring);
+        }
+    }
+}
+
 impl CounterRow {
-    /// Returns the sum of all additions that have not been reset.
+    /// Returns the sum of all additions that have not been reset. Use [`Row::visible_at`] first to
+    /// exclude expired additions.
     #[must_use]
     pub fn value(&self) -> i128 {
-        let above = |totals: &VClock<ReplicaId>, floors: &VClock<ReplicaId>| -> i128 {
-            totals
-                .iter()
-                .map(|dot| i128::from(dot.counter.saturating_sub(floors.get(dot.actor))))
-                .sum()
+        let value = |contribution: &Contribution| {
+            let (totals, floor) = (contribution.totals, contribution.floor());
+            i128::from(totals.0.saturating_sub(floor.0)) - i128::from(totals.1.saturating_sub(floor.1))
         };
-        above(&self.increments, &self.increment_floors) - above(&self.decrements, &self.decrement_floors)
+        self.live().map(value).sum()
+    }
+
+    fn live(&self) -> impl Iterator<Item = &Contribution> {
+        self.contributions
+            .iter()
+            .filter(|contribution| !contribution.is_reset())
+    }
+
+    fn contribution_mut(&mut self, replica: ReplicaId) -> Option<&mut Contribution> {
+        let mut contributions = self.contributions.iter_mut();
+        contributions.find(|contribution| contribution.first.replica == replica)
+    }
+
+    /// Returns the contribution of `replica` if it is the one that `change` has observed.
+    fn observed_mut(&mut self, replica: ReplicaId, change: &ChangeMeta<'_>) -> Option<&mut Contribution> {
+        let is_observed = |first: &Dot| change.has_seen(first) || mutation::is_on(Mutation::ResetUnseen);
+        self.contribution_mut(replica)
+            .filter(|found| is_observed(&found.first))
     }
 
     /// Returns whether the counter has no additions left, because none were made or all were reset.
     /// Such a counter is treated as absent, and resetting it is a no-op.
     #[must_use]
     pub fn is_reset(&self) -> bool {
-        let is_under = |totals: &VClock<ReplicaId>, floors: &VClock<ReplicaId>| {
-            totals.iter().all(|dot| dot.counter <= floors.get(dot.actor))
-        };
-        is_under(&self.increments, &self.increment_floors)
-            && is_under(&self.decrements, &self.decrement_floors)
+        self.live().next().is_none()
     }
 
     /// Returns the unquoted entity tag, or `None` if the counter is absent. The tag is a hash of
-    /// the counter's entire state. The per-replica totals only grow, so a counter that returns to
-    /// an earlier value still gets a new tag.
+    /// the contributions that count. Their totals only grow, so a counter that returns to an
+    /// earlier value through additions still gets a new tag.
     #[must_use]
     pub fn entity_tag(&self) -> Option<String> {
         if self.is_reset() {
             return None;
         }
         let mut hasher = blake3::Hasher::new_derive_key(TAG_CONTEXT);
-        for totals in [
-            &self.increments,
-            &self.decrements,
-            &self.increment_floors,
-            &self.decrement_floors,
-        ] {
-            hasher.update(&(totals.iter().count() as u64).to_le_bytes());
-            for dot in totals.iter() {
-                let region = dot.actor.region.as_str().as_bytes();
-                hasher.update(&(region.len() as u64).to_le_bytes());
-                hasher.update(region);
-                hasher.update(&dot.actor.incarnation.0.to_le_bytes());
-                hasher.update(&dot.counter.to_le_bytes());
+        for contribution in self.live() {
+            let (Dot { replica, seq }, totals) = (contribution.first, contribution.totals);
+            let (region, floor) = (replica.region.as_str().as_bytes(), contribution.floor());
+            hasher.update(&(region.len() as u64).to_le_bytes());
+            hasher.update(region);
+            for number in [
+                replica.incarnation.0.into(),
+                seq,
+                totals.0,
+                totals.1,
+                floor.0,
+                floor.1,
+            ] {
+                hasher.update(&number.to_le_bytes());
             }
         }
         Some(hasher.finalize().to_hex()[..TAG_DIGITS].to_owned())
     }
 
-    /// Returns the `(increments, decrements)` totals of `replica` after it adds `amount`.
-    ///
-    /// # Errors
-    /// Returns [`CounterOverflow`] if a total would exceed `u64::MAX`.
-    pub fn totals_after(&self, replica: ReplicaId, amount: i64) -> Result<(u64, u64), CounterOverflow> {
-        let (increments, decrements) = (self.increments.get(&replica), self.decrements.get(&replica));
-        let step = amount.unsigned_abs();
-        if amount >= 0 {
-            Ok((increments.checked_add(step).ok_or(CounterOverflow)?, decrements))
-        } else {
-            Ok((increments, decrements.checked_add(step).ok_or(CounterOverflow)?))
-        }
-    }
-
-    /// Returns each replica's current increment and decrement totals. A reset stores them as
-    /// floors, which are subtracted from the totals to bring the locally observed value to 0.
+    /// Returns the time at which the counter expires, or `None` if it has no TTL. If regions set a
+    /// TTL concurrently, this is the latest of their expiration times.
     #[must_use]
-    pub fn floors_for_reset(&self) -> Vec<(ReplicaId, u64, u64)> {
-        let mut replicas: Vec<ReplicaId> = self
-            .increments
-            .iter()
-            .chain(self.decrements.iter())
-            .map(|dot| *dot.actor)
-            .collect();
-        replicas.sort_unstable();
-        replicas.dedup();
-        replicas
-            .into_iter()
-            .map(|r| (r, self.increments.get(&r), self.decrements.get(&r)))
-            .collect()
+    pub fn expires_at(&self) -> Option<WallTime> {
+        self.live()
+            .flat_map(|live| live.expirations.keys().copied())
+            .max()
     }
 
-    /// Raises the totals of `replica` to at least the given values.
+    /// Returns the totals of each contribution that still counts. A reset stores them as floors,
+    /// which are subtracted from the totals to bring the locally observed value to 0.
+    #[must_use]
+    pub fn floors_for_reset(&self) -> Vec<ReplicaTotals> {
+        self.live().map(|live| live.with_replica(live.totals)).collect()
+    }
+
+    /// Raises the totals of the existing contribution of `replica` to at least the given values.
     pub fn merge_totals(&mut self, replica: ReplicaId, increments: u64, decrements: u64) {
-        if mutation::is_on(Mutation::AddTotals) {
-            let sum = self.increments.get(&replica) + increments;
-            raise(&mut self.increments, replica, sum);
+        if let Some(Contribution { totals, .. }) = self.contribution_mut(replica) {
+            if mutation::is_on(Mutation::AddTotals) {
+                totals.0 += increments;
+            }
+            *totals = (increments, decrements).max(*totals);
         }
-        raise(&mut self.increments, replica, increments);
-        raise(&mut self.decrements, replica, decrements);
     }
 
-    /// Applies a reset by raising each replica's floors to at least the given values. A floor is
-    /// the part of a total that no longer counts toward the counter's value.
-    pub fn merge_floors(&mut self, floors: &[(ReplicaId, u64, u64)]) {
-        for (replica, increments, decrements) in floors {
-            if mutation::is_on(Mutation::ResetUnseen) {
-                raise(&mut self.increment_floors, *replica, self.increments.get(replica));
+    /// Applies the expirations that have taken effect at `now`. The result is only for reading.
+    pub(super) fn hide_expired(&mut self, now: WallTime) {
+        for contribution in &mut self.contributions {
+            let floor = contribution.expired_floor(now);
+            contribution.raise_floor(floor.map(|floor| (floor, contribution.first)));
+        }
+    }
+
+    /// Returns the delta by which `origin` adds `amount`. An existing expiration takes precedence
+    /// over `expires_at`, so that additions do not extend a rate-limit window.
+    fn addition(
+        &self,
+        origin: ReplicaId,
+        amount: i64,
+        expires_at: Option<WallTime>,
+    ) -> Result<Delta, CounterOverflow> {
+        let local = self.live().find(|live| live.first.replica == origin);
+        let (mut increments, mut decrements) = local.map(|local| local.totals).unwrap_or_default();
+        let total = if amount >= 0 {
+            &mut increments
+        } else {
+            &mut decrements
+        };
+        *total = total.checked_add(amount.unsigned_abs()).ok_or(CounterOverflow)?;
+        let expiration = self.expires_at().or(expires_at).map(|at| {
+            let mut others = self.floors_for_reset();
+            others.retain(|(replica, ..)| *replica != origin);
+            CounterExpiration { at, others }
+        });
+        Ok(Delta::CounterTotals {
+            increments,
+            decrements,
+            is_first: local.is_none(),
+            expiration,
+        })
+    }
+
+    /// Starts a contribution, which replaces the previous contribution of the same replica.
+    fn start_contribution(&mut self, first: Dot) {
+        self.contributions
+            .retain(|earlier| earlier.first.replica != first.replica);
+        let position = self.contributions.partition_point(|other| other.first < first);
+        let contribution = Contribution {
+            first,
+            totals: Totals::default(),
+            reset: None,
+            expirations: BTreeMap::new(),
+        };
+        self.contributions.insert(position, contribution);
+    }
+
+    fn merge_expiration(&mut self, expiration: &CounterExpiration, totals: Totals, change: &ChangeMeta<'_>) {
+        if let Some(own) = self.contribution_mut(change.dot.replica) {
+            own.expire(expiration.at, totals);
+        }
+        for (replica, increments, decrements) in &expiration.others {
+            if let Some(other) = self.observed_mut(*replica, change) {
+                other.expire(expiration.at, (*increments, *decrements));
             }
-            raise(&mut self.increment_floors, *replica, *increments);
-            raise(&mut self.decrement_floors, *replica, *decrements);
+        }
+    }
+
+    fn merge_floors(&mut self, floors: &[ReplicaTotals], change: &ChangeMeta<'_>) {
+        for (replica, increments, decrements) in floors {
+            if let Some(observed) = self.observed_mut(*replica, change) {
+                let floor = match mutation::is_on(Mutation::ResetUnseen) {
+                    true => observed.totals,
+                    false => (*increments, *decrements),
+                };
+                observed.raise_floor(Some((floor, change.dot)));
+            }
         }
     }
 }
@@ -151,28 +276,47 @@ impl RowRules for CounterRow {
             Delta::CounterTotals {
                 increments,
                 decrements,
-            } => self.merge_totals(change.dot.replica, *increments, *decrements),
-            Delta::CounterFloors { floors } => self.merge_floors(floors),
+                is_first,
+                expiration,
+            } => {
+                if *is_first || self.contribution_mut(change.dot.replica).is_none() {
+                    self.start_contribution(change.dot);
+                }
+                self.merge_totals(change.dot.replica, *increments, *decrements);
+                if let Some(expiration) = expiration {
+                    self.merge_expiration(expiration, (*increments, *decrements), change);
+                }
+            }
+            Delta::CounterFloors { floors } => self.merge_floors(floors, change),
             _ => return None,
         }
         Some(Vec::new())
     }
 
-    fn join(&mut self, source: Row, _: &JoinedVectors<'_>) -> Option<Vec<LosingVersion>> {
+    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<LosingVersion>> {
         let Row::Counter(source) = source else {
             return None;
         };
-        self.increments.merge(source.increments);
-        self.decrements.merge(source.decrements);
-        self.increment_floors.merge(source.increment_floors);
-        self.decrement_floors.merge(source.decrement_floors);
+        for other in &source.contributions {
+            let same = self
+                .contributions
+                .iter_mut()
+                .find(|local| local.first == other.first);
+            let Some(same) = same else { continue };
+            same.totals = same.totals.max(other.totals);
+            same.raise_floor(other.reset);
+            for (at, totals) in &other.expirations {
+                same.expire(*at, *totals);
+            }
+        }
+        let target = std::mem::take(&mut self.contributions);
+        self.contributions = vectors.join(target, source.contributions, |contribution| contribution.first);
+        self.contributions.sort_by_key(|contribution| contribution.first);
         Some(Vec::new())
     }
 
-    /// Always returns `false`. The row must be kept after a reset, because it records which
-    /// additions the reset canceled.
     fn is_empty(&self) -> bool {
-        false
+        self.contributions.is_empty()
     }
 
     fn tag(&self, _: WallTime) -> Option<String> {
@@ -184,7 +328,7 @@ impl RowRules for CounterRow {
     }
 
     fn summary(&self) -> Option<Summary> {
-        (!self.is_reset()).then_some(Summary::Parts { count: 0 })
+        (!self.is_reset()).then(|| Summary::single_row(self.expires_at().is_some()))
     }
 
     /// Returns a fixed size, so adding to an existing counter consumes no quota.
@@ -192,14 +336,51 @@ impl RowRules for CounterRow {
         (!self.is_reset()).then_some(8)
     }
 
+    fn expirations(&self) -> Vec<(Dot, WallTime)> {
+        let times = self
+            .live()
+            .flat_map(|live| live.expirations.keys().map(|at| (live.first, *at)));
+        times.collect()
+    }
+
+    fn tombstones(&self) -> Vec<Dot> {
+        let reset = self
+            .contributions
+            .iter()
+            .filter(|contribution| contribution.is_reset());
+        let mut dots: Vec<Dot> = reset
+            .filter_map(|contribution| Some(contribution.reset?.1))
+            .collect();
+        dots.sort_unstable();
+        dots.dedup();
+        dots
+    }
+
+    /// Resets expired additions first. A later purge removes the tombstones that the reset leaves.
+    fn plan_purge(&self, id: &RowId, now: WallTime, stable: &VersionVector) -> Option<Delta> {
+        let expired = self
+            .live()
+            .filter_map(|live| Some(live.with_replica(live.expired_floor(now)?)));
+        let floors: Vec<ReplicaTotals> = expired.collect();
+        match floors.is_empty() {
+            true => Purge::plan(self, id, now, stable).map(Delta::Purge),
+            false => Some(Delta::CounterFloors { floors }),
+        }
+    }
+
+    fn purge(&mut self, purge: &Purge) {
+        self.contributions.retain(|contribution| {
+            let is_stable = contribution
+                .reset
+                .is_some_and(|(_, dot)| purge.stable.contains(&dot));
+            !(is_stable && contribution.is_reset())
+        });
+    }
+
     fn prepare(&self, write: &WriteRequest, origin: ReplicaId) -> Result<Option<Delta>, WriteRejection> {
         Ok(match write.operation {
             Operation::AddCounter { amount } if amount != 0 => {
-                let (increments, decrements) = self.totals_after(origin, amount)?;
-                Some(Delta::CounterTotals {
-                    increments,
-                    decrements,
-                })
+                Some(self.addition(origin, amount, write.expires_at)?)
             }
             Operation::ResetCounter if !self.is_reset() => Some(Delta::CounterFloors {
                 floors: self.floors_for_reset(),
@@ -214,65 +395,85 @@ impl RowRules for CounterRow {
     }
 }
 
-/// Raises a replica's total. `VClock` ignores values that are not higher, so zero creates no entry
-/// and rows stay canonical.
-fn raise(totals: &mut VClock<ReplicaId>, replica: ReplicaId, total: u64) {
-    totals.apply(crdts::Dot::new(replica, total));
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::samples_test::replica;
+    use crate::model::hlc::Hlc;
+    use crate::model::samples_test::{dot, replica};
 
-    fn add(row: &mut CounterRow, region: &str, amount: i64) {
-        let (up, down) = row.totals_after(replica(region), amount).unwrap();
-        row.merge_totals(replica(region), up, down);
+    /// A counter together with the changes that it has applied.
+    #[derive(Clone, Default)]
+    struct Counter {
+        row: CounterRow,
+        applied: VersionVector,
     }
 
-    #[test]
-    fn adding_zero_keeps_row_canonical() {
-        let mut row = CounterRow::default();
-        add(&mut row, "a", 0);
-        assert_eq!(row, CounterRow::default());
+    /// A delta, its dot, and the changes that it has observed.
+    type Change = (Delta, Dot, VersionVector);
+
+    impl Counter {
+        fn change(&self, region: &str, delta: Delta) -> Change {
+            let next = dot(region, self.applied.get(&replica(region)) + 1);
+            (delta, next, self.applied.clone())
+        }
+
+        fn apply(&mut self, (delta, dot, deps): &Change) {
+            let (dot, hlc) = (*dot, Hlc::ZERO);
+            self.row.merge(delta, &ChangeMeta { dot, hlc, deps }).unwrap();
+            self.applied = self
+                .applied
+                .iter()
+                .filter(|other| other.replica != dot.replica)
+                .chain([dot])
+                .collect();
+        }
+
+        fn add(&mut self, region: &str, amount: i64) {
+            let delta = self.row.addition(replica(region), amount, None).unwrap();
+            self.apply(&self.change(region, delta));
+        }
+
+        fn reset(&self, region: &str) -> Change {
+            let floors = self.row.floors_for_reset();
+            self.change(region, Delta::CounterFloors { floors })
+        }
     }
 
     #[test]
     fn concurrent_resets_do_not_subtract_twice() {
-        let mut row = CounterRow::default();
-        add(&mut row, "a", 10);
-        let floors = row.floors_for_reset();
-        row.merge_floors(&floors);
-        row.merge_floors(&floors);
-        assert_eq!(row.value(), 0);
+        let mut counter = Counter::default();
+        counter.add("a", 10);
+        let [first, second] = ["b", "c"].map(|region| counter.reset(region));
+        counter.apply(&first);
+        counter.add("a", 3);
+        counter.apply(&second);
+        assert_eq!(counter.row.value(), 3);
     }
 
     #[test]
     fn reset_preserves_concurrent_additions() {
-        let mut seen = CounterRow::default();
-        add(&mut seen, "a", 10);
-        let floors = seen.floors_for_reset();
-        let mut row = seen;
-        add(&mut row, "a", 5);
-        add(&mut row, "b", -2);
-        row.merge_floors(&floors);
-        assert_eq!(row.value(), 3);
+        let mut counter = Counter::default();
+        counter.add("a", 10);
+        let reset = counter.reset("c");
+        counter.add("a", 5);
+        counter.add("b", -2);
+        counter.apply(&reset);
+        assert_eq!(counter.row.value(), 3);
     }
 
     #[test]
     fn entity_tag_never_repeats() {
-        let mut row = CounterRow::default();
-        assert_eq!(row.entity_tag(), None, "the counter does not exist yet");
+        let mut counter = Counter::default();
+        assert_eq!(counter.row.entity_tag(), None, "the counter does not exist yet");
         let mut tags = Vec::new();
         for (region, amount) in [("a", 10), ("a", -10), ("b", 10), ("b", -10), ("ab", 1)] {
-            add(&mut row, region, amount);
-            tags.push(row.entity_tag().unwrap());
+            counter.add(region, amount);
+            tags.push(counter.row.entity_tag().unwrap());
         }
-        let floors = row.floors_for_reset();
-        row.merge_floors(&floors);
-        assert_eq!(row.entity_tag(), None, "the counter was reset");
-        add(&mut row, "a", 10);
-        tags.push(row.entity_tag().unwrap());
+        counter.apply(&counter.reset("a"));
+        assert_eq!(counter.row.entity_tag(), None, "the counter was reset");
+        counter.add("a", 10);
+        tags.push(counter.row.entity_tag().unwrap());
         tags.sort_unstable();
         tags.dedup();
         assert_eq!(tags.len(), 6);
@@ -281,24 +482,26 @@ mod tests {
 
     #[test]
     fn entity_tag_is_order_independent() {
-        let (mut one, mut other) = (CounterRow::default(), CounterRow::default());
-        one.merge_totals(replica("a"), 3, 1);
-        one.merge_totals(replica("b"), 0, 9);
-        other.merge_totals(replica("b"), 0, 9);
-        other.merge_totals(replica("a"), 2, 1);
-        assert_ne!(one.entity_tag(), other.entity_tag());
-        other.merge_totals(replica("a"), 3, 1);
-        assert_eq!(one.entity_tag(), other.entity_tag());
+        let (mut one, mut other) = (Counter::default(), Counter::default());
+        one.add("a", 2);
+        one.add("a", 1);
+        one.add("b", -9);
+        other.add("b", -9);
+        other.add("a", 2);
+        assert_ne!(one.row.entity_tag(), other.row.entity_tag());
+        other.add("a", 1);
+        assert_eq!(one.row.entity_tag(), other.row.entity_tag());
     }
 
     #[test]
     fn extremes_are_exact_and_overflow_is_rejected() {
-        let mut row = CounterRow::default();
-        add(&mut row, "a", i64::MIN);
-        assert_eq!(row.value(), i128::from(i64::MIN));
-        add(&mut row, "a", i64::MAX);
-        add(&mut row, "a", i64::MAX);
-        assert_eq!(row.totals_after(replica("a"), i64::MAX), Err(CounterOverflow));
-        assert!(row.totals_after(replica("b"), i64::MAX).is_ok());
+        let mut counter = Counter::default();
+        counter.add("a", i64::MIN);
+        assert_eq!(counter.row.value(), i128::from(i64::MIN));
+        counter.add("a", i64::MAX);
+        counter.add("a", i64::MAX);
+        let add_max = |region| counter.row.addition(replica(region), i64::MAX, None);
+        assert_eq!(add_max("a"), Err(CounterOverflow));
+        assert!(add_max("b").is_ok());
     }
 }

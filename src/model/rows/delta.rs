@@ -7,10 +7,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::model::change::{ConflictPolicy, Content, DOT_BYTES, Replaces};
+use crate::model::hlc::WallTime;
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::object::{ObjectValue, ObjectVersion};
 use crate::model::record::RecordType;
-use crate::model::rows::Purge;
+use crate::model::rows::counter::CounterExpiration;
+use crate::model::rows::{Collection, Purge};
 
 /// A change to one row of a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +33,11 @@ pub enum Delta {
         increments: u64,
         /// Sum of all decrements by the origin.
         decrements: u64,
+        /// Whether the totals restart from zero, because the origin has no earlier additions that
+        /// still count.
+        is_first: bool,
+        /// Set if the counter has a TTL.
+        expiration: Option<CounterExpiration>,
     },
     /// Resets a counter by canceling the additions that the origin region had observed from each
     /// replica.
@@ -72,6 +79,18 @@ pub enum Delta {
     UploadRemove { part: SubKey },
     /// Purges tombstones and expired values from a row of any type.
     Purge(Purge),
+    /// Removes all members of a set, or all fields of a map, that the origin had observed.
+    Drop(Collection),
+    /// Like [`Self::MemberAdd`], with a TTL.
+    MemberAddUntil { member: SubKey, expires_at: WallTime },
+    /// Like [`Self::FieldPut`], with a TTL.
+    FieldPutUntil {
+        field: SubKey,
+        value: Bytes,
+        expires_at: WallTime,
+    },
+    /// Like [`Self::FlagPut`], with a TTL.
+    FlagPutUntil { enabled: bool, expires_at: WallTime },
 }
 
 impl Delta {
@@ -81,12 +100,15 @@ impl Delta {
         match self {
             Self::Register { .. } => RecordType::Register,
             Self::CounterTotals { .. } | Self::CounterFloors { .. } => RecordType::Counter,
-            Self::MemberAdd { .. } | Self::MemberRemove { .. } => RecordType::Set,
-            Self::FieldPut { .. } | Self::FieldRemove { .. } => RecordType::Map,
-            Self::FlagPut { .. } | Self::FlagRemove => RecordType::Flag,
+            Self::MemberAdd { .. } | Self::MemberAddUntil { .. } | Self::MemberRemove { .. } => {
+                RecordType::Set
+            }
+            Self::FieldPut { .. } | Self::FieldPutUntil { .. } | Self::FieldRemove { .. } => RecordType::Map,
+            Self::FlagPut { .. } | Self::FlagPutUntil { .. } | Self::FlagRemove => RecordType::Flag,
             Self::ObjectPut { .. } | Self::ObjectRemove { .. } => RecordType::Object,
             Self::UploadPut { .. } | Self::UploadRemove { .. } => RecordType::Upload,
             Self::Purge(purge) => purge.record_type,
+            Self::Drop(collection) => collection.record_type(),
         }
     }
 
@@ -95,7 +117,9 @@ impl Delta {
     pub fn part(&self) -> Option<&SubKey> {
         match self {
             Self::MemberAdd { member: part }
+            | Self::MemberAddUntil { member: part, .. }
             | Self::MemberRemove { member: part }
+            | Self::FieldPutUntil { field: part, .. }
             | Self::FieldPut { field: part, .. }
             | Self::FieldRemove { field: part }
             | Self::ObjectPut { part, .. }
@@ -103,6 +127,33 @@ impl Delta {
             | Self::UploadPut { part, .. }
             | Self::UploadRemove { part } => Some(part),
             Self::Purge(purge) => purge.part.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// Adds an expiration time to a delta that writes a member, field or flag. Returns any other
+    /// delta unchanged.
+    #[must_use]
+    pub fn until(self, expires_at: Option<WallTime>) -> Self {
+        match (self, expires_at) {
+            (Self::MemberAdd { member }, Some(expires_at)) => Self::MemberAddUntil { member, expires_at },
+            (Self::FieldPut { field, value }, Some(expires_at)) => Self::FieldPutUntil {
+                field,
+                value,
+                expires_at,
+            },
+            (Self::FlagPut { enabled }, Some(expires_at)) => Self::FlagPutUntil { enabled, expires_at },
+            (delta, _) => delta,
+        }
+    }
+
+    /// Returns the expiration time that [`Self::until`] added, if any.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<WallTime> {
+        match self {
+            Self::MemberAddUntil { expires_at, .. }
+            | Self::FieldPutUntil { expires_at, .. }
+            | Self::FlagPutUntil { expires_at, .. } => Some(*expires_at),
             _ => None,
         }
     }
@@ -120,6 +171,7 @@ impl Delta {
                 | Self::ObjectRemove { .. }
                 | Self::UploadRemove { .. }
                 | Self::Purge(_)
+                | Self::Drop(_)
         )
     }
 
@@ -139,7 +191,11 @@ impl Delta {
                 dots + content.map_or(0, |content| content.payload.len() + content.content_type.len())
             }
             Self::CounterFloors { floors } => floors.len() * 48,
-            Self::FieldPut { value, .. } => value.len(),
+            Self::CounterTotals {
+                expiration: Some(expiration),
+                ..
+            } => 24 + expiration.others.len() * 48,
+            Self::FieldPut { value, .. } | Self::FieldPutUntil { value, .. } => value.len(),
             Self::ObjectPut { value, .. } => value.size_bytes(),
             Self::UploadPut { value, .. } => value.size_bytes(),
             Self::Purge(purge) => (purge.expired.len() + purge.stable.len()) * DOT_BYTES,

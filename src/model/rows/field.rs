@@ -54,7 +54,7 @@ pub trait FieldValue: Clone + PartialEq {
 impl FieldValue for Bytes {
     fn from_delta(delta: &Delta) -> Option<Option<&Self>> {
         match delta {
-            Delta::FieldPut { value, .. } => Some(Some(value)),
+            Delta::FieldPut { value, .. } | Delta::FieldPutUntil { value, .. } => Some(Some(value)),
             Delta::FieldRemove { .. } => Some(None),
             _ => None,
         }
@@ -84,6 +84,8 @@ pub struct FieldVersion<V = Bytes> {
     pub hlc: Hlc,
     /// The value, which is JSON text for a map field.
     pub value: V,
+    /// Expiration time, or `None` if the value has no TTL.
+    pub expires_at: Option<WallTime>,
 }
 
 impl<V> FieldVersion<V> {
@@ -122,12 +124,22 @@ impl<V: FieldValue> FieldRow<V> {
     /// readers. Returns the value that became hidden, unless it equals the winner. A hidden value
     /// stays in the row until a later write observes it.
     pub fn put(&mut self, value: &V, change: &ChangeMeta<'_>) -> Option<LosingVersion> {
+        self.put_until(value, change, None)
+    }
+
+    fn put_until(
+        &mut self,
+        value: &V,
+        change: &ChangeMeta<'_>,
+        expires_at: Option<WallTime>,
+    ) -> Option<LosingVersion> {
         self.remove(change);
         let previously_visible = self.versions.last().map(|version| version.dot);
         let incoming = FieldVersion {
             dot: change.dot,
             hlc: change.hlc,
             value: value.clone(),
+            expires_at,
         };
         let position = self
             .versions
@@ -201,7 +213,11 @@ impl<V: FieldValue> FieldRow<V> {
 impl<V: FieldValue> RowRules for FieldRow<V> {
     fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>> {
         match V::from_delta(delta)? {
-            Some(value) => Some(self.put(value, change).into_iter().collect()),
+            Some(value) => Some(
+                self.put_until(value, change, delta.expires_at())
+                    .into_iter()
+                    .collect(),
+            ),
             None => {
                 self.remove(change);
                 Some(Vec::new())
@@ -257,6 +273,13 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
             .iter()
             .map(|version| version.value.overhead_bytes())
             .sum()
+    }
+
+    fn expirations(&self) -> Vec<(Dot, WallTime)> {
+        let versions = self.versions.iter();
+        versions
+            .filter_map(|version| Some((version.dot, version.expires_at?)))
+            .collect()
     }
 
     fn tombstones(&self) -> Vec<Dot> {

@@ -11,7 +11,9 @@ use crate::model::change::ChangeMeta;
 use crate::model::hlc::WallTime;
 use crate::model::ids::ReplicaId;
 use crate::model::request::{WriteRejection, WriteRequest};
-use crate::model::rows::{Delta, JoinedVectors, LosingVersion, MemberRow, Operation, Row, RowRules, Summary};
+use crate::model::rows::{
+    Delta, JoinedVectors, LosingVersion, MemberRow, Operation, Purge, Row, RowRules, Summary,
+};
 use crate::model::vector::Dot;
 
 /// Stored state of a flag. The row exists from the first write until a delete.
@@ -25,6 +27,17 @@ impl FlagRow {
     #[must_use]
     pub fn is_enabled(&self) -> bool {
         !self.enables.dots().is_empty()
+    }
+
+    /// Returns the time at which the flag's current state expires, or `None` if it has no TTL.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<WallTime> {
+        let writes = if self.is_enabled() {
+            &self.enables
+        } else {
+            &self.disables
+        };
+        writes.expires_at()
     }
 
     /// Returns the unquoted entity tag, which lists the sorted dots of all current writes, or
@@ -41,8 +54,14 @@ impl RowRules for FlagRow {
         self.enables.remove(change);
         self.disables.remove(change);
         match delta {
-            Delta::FlagPut { enabled: true } => self.enables.add(change),
-            Delta::FlagPut { enabled: false } => self.disables.add(change),
+            Delta::FlagPut { enabled } | Delta::FlagPutUntil { enabled, .. } => {
+                let writes = if *enabled {
+                    &mut self.enables
+                } else {
+                    &mut self.disables
+                };
+                writes.add(change, delta.expires_at());
+            }
             Delta::FlagRemove => {}
             _ => return None,
         }
@@ -72,7 +91,16 @@ impl RowRules for FlagRow {
     }
 
     fn summary(&self) -> Option<Summary> {
-        (!self.is_empty()).then_some(Summary::Parts { count: 0 })
+        (!self.is_empty()).then(|| Summary::single_row(!self.expirations().is_empty()))
+    }
+
+    fn expirations(&self) -> Vec<(Dot, WallTime)> {
+        [self.enables.expirations(), self.disables.expirations()].concat()
+    }
+
+    fn purge(&mut self, purge: &Purge) {
+        self.enables.purge(purge);
+        self.disables.purge(purge);
     }
 
     fn size_bytes(&self) -> Option<u64> {
@@ -83,7 +111,7 @@ impl RowRules for FlagRow {
         Ok(match write.operation {
             // Emit a delta even if the value is unchanged, because an enable must win over a
             // concurrent disable.
-            Operation::PutFlag { enabled } => Some(Delta::FlagPut { enabled }),
+            Operation::PutFlag { enabled } => Some(Delta::FlagPut { enabled }.until(write.expires_at)),
             Operation::DeleteFlag if !self.is_empty() => Some(Delta::FlagRemove),
             _ => None,
         })

@@ -52,7 +52,8 @@ pub fn join(
         return Ok((None, Vec::new()));
     }
     let record_type = id.record.record_type;
-    let or_empty = |row: Option<Row>| row.unwrap_or_else(|| Row::empty(record_type));
+    let or_empty =
+        |row: Option<Row>| row.unwrap_or_else(|| Row::empty_part(record_type, id.sub_key.as_ref()));
     let mut row = or_empty(target);
     let losing_versions = row.rules_mut().join(or_empty(source), vectors);
     let losing_versions = losing_versions.ok_or(TypeMismatch(record_type))?;

@@ -4,12 +4,14 @@
 //! member. The partition's version vector is the causal context. An add wins over a concurrent
 //! remove.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::model::change::ChangeMeta;
 use crate::model::hlc::WallTime;
 use crate::model::mutation::{self, Mutation};
-use crate::model::rows::{Delta, JoinedVectors, LosingVersion, Row, RowRules};
+use crate::model::rows::{Delta, JoinedVectors, LosingVersion, Purge, Row, RowRules};
 use crate::model::vector::Dot;
 
 /// Stored state of a set member. The row exists only while the member is in the set.
@@ -17,25 +19,40 @@ use crate::model::vector::Dot;
 pub struct MemberRow {
     /// Sorted dots (change IDs) of the add operations that keep the member in the set.
     dots: Vec<Dot>,
+    /// Expiration times of the add operations in `dots` that have a TTL.
+    expirations: BTreeMap<Dot, WallTime>,
 }
 
 impl MemberRow {
     /// Records an add operation for this member, replacing the earlier add operations that `change`
     /// has observed. A member therefore has at most one dot per concurrent writer.
-    pub fn add(&mut self, change: &ChangeMeta<'_>) {
+    pub fn add(&mut self, change: &ChangeMeta<'_>, expires_at: Option<WallTime>) {
         self.remove(change);
         if mutation::is_on(Mutation::DropDot) {
-            self.dots.clear();
+            self.retain(|_| false);
         }
         let position = self.dots.partition_point(|dot| *dot < change.dot);
         self.dots.insert(position, change.dot);
+        self.expirations.extend(expires_at.map(|at| (change.dot, at)));
+    }
+
+    fn retain(&mut self, is_retained: impl Fn(&Dot) -> bool) {
+        self.dots.retain(&is_retained);
+        self.expirations.retain(|dot, _| is_retained(dot));
+    }
+
+    /// Returns the time at which the last add expires, or `None` if any add has no TTL.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<WallTime> {
+        let latest = self.expirations.values().max().copied();
+        latest.filter(|_| self.expirations.len() == self.dots.len())
     }
 
     /// Cancels the add operations that `change` has observed. Concurrent add operations remain and
     /// keep the member in the set.
     pub fn remove(&mut self, change: &ChangeMeta<'_>) {
         let removes_all = mutation::is_on(Mutation::RemoveUnseen);
-        self.dots.retain(|dot| !removes_all && !change.has_seen(dot));
+        self.retain(|dot| !removes_all && !change.has_seen(dot));
     }
 
     /// Returns the unquoted entity tag, which lists the sorted dots, or `None` if the member is
@@ -56,7 +73,7 @@ impl MemberRow {
 impl RowRules for MemberRow {
     fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>> {
         match delta {
-            Delta::MemberAdd { .. } => self.add(change),
+            Delta::MemberAdd { .. } | Delta::MemberAddUntil { .. } => self.add(change, delta.expires_at()),
             Delta::MemberRemove { .. } => self.remove(change),
             _ => return None,
         }
@@ -69,6 +86,8 @@ impl RowRules for MemberRow {
         };
         self.dots = vectors.join(std::mem::take(&mut self.dots), source.dots, |dot| *dot);
         self.dots.sort_unstable();
+        self.expirations.extend(source.expirations);
+        self.expirations.retain(|dot, _| self.dots.contains(dot));
         Some(Vec::new())
     }
 
@@ -82,6 +101,14 @@ impl RowRules for MemberRow {
 
     fn change_dots(&self) -> Vec<Dot> {
         self.dots.clone()
+    }
+
+    fn expirations(&self) -> Vec<(Dot, WallTime)> {
+        self.expirations.iter().map(|(dot, at)| (*dot, *at)).collect()
+    }
+
+    fn purge(&mut self, purge: &Purge) {
+        self.retain(|dot| !purge.names(dot));
     }
 
     /// Returns 0, because a member has no data besides its subkey.

@@ -8,6 +8,7 @@
 
 pub mod counter;
 mod delta;
+mod dropped;
 pub mod field;
 pub mod flag;
 pub mod join;
@@ -18,6 +19,7 @@ mod operation;
 mod purge;
 pub mod register;
 mod summary;
+mod visibility;
 
 #[cfg(test)]
 mod actions_test;
@@ -34,7 +36,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::change::ChangeMeta;
 use crate::model::hlc::WallTime;
-use crate::model::ids::ReplicaId;
+use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::limits;
 use crate::model::object::{ObjectValue, ObjectVersion};
 use crate::model::record::{RecordType, RowId, Version};
@@ -43,6 +45,7 @@ use crate::model::vector::{Dot, VersionVector};
 
 pub use counter::CounterRow;
 pub use delta::Delta;
+pub use dropped::{Collection, DropMarker};
 pub use field::{FieldRow, FieldValue, FieldVersion};
 pub use flag::FlagRow;
 pub use join::{JoinedVectors, join};
@@ -52,7 +55,7 @@ pub use object::chunks_of;
 pub use operation::Operation;
 pub use purge::{Purge, PurgeTrigger, TombstoneTally};
 pub use register::{RegisterRow, RegisterVersion};
-pub use summary::{ListedVersion, ObjectSummary, Summary};
+pub use summary::{ListedVersion, ObjectSummary, PartCounts, Summary};
 
 /// The stored CRDT state of a row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +71,8 @@ pub enum Row {
     Object(FieldRow<ObjectValue>),
     /// A part of a multipart upload.
     Upload(FieldRow<Arc<ObjectVersion>>),
+    /// The drop marker of a set or map.
+    Dropped(DropMarker),
 }
 
 /// Type-specific CRDT behavior of a row.
@@ -155,6 +160,14 @@ impl Row {
         }
     }
 
+    /// Returns the initial state of a record's row, which can be the drop marker of a set or map.
+    fn empty_part(record_type: RecordType, part: Option<&SubKey>) -> Self {
+        match Collection::for_type(record_type).filter(|_| part.is_none()) {
+            Some(collection) => Self::Dropped(DropMarker::new(collection)),
+            None => Self::empty(record_type),
+        }
+    }
+
     #[must_use]
     pub fn record_type(&self) -> RecordType {
         match self {
@@ -165,6 +178,7 @@ impl Row {
             Self::Flag(_) => RecordType::Flag,
             Self::Object(_) => RecordType::Object,
             Self::Upload(_) => RecordType::Upload,
+            Self::Dropped(marker) => marker.collection.record_type(),
         }
     }
 
@@ -177,6 +191,7 @@ impl Row {
             Self::Flag(row) => row,
             Self::Object(row) => row,
             Self::Upload(row) => row,
+            Self::Dropped(row) => row,
         }
     }
 
@@ -189,6 +204,7 @@ impl Row {
             Self::Flag(row) => row,
             Self::Object(row) => row,
             Self::Upload(row) => row,
+            Self::Dropped(row) => row,
         }
     }
 
@@ -199,8 +215,8 @@ impl Row {
         self.rules().tag(now)
     }
 
-    /// Returns the dots of the changes stored in the row. Empty for counters, which store only
-    /// totals.
+    /// Returns the dots of the changes stored in the row. Empty for counters, which store
+    /// totals instead of changes.
     #[must_use]
     pub fn dots(&self) -> Vec<Dot> {
         self.rules().change_dots()
@@ -224,9 +240,12 @@ impl Row {
 
     /// Returns the row's footprint, which is [`Self::size_bytes`] plus storage overhead. A
     /// tombstone also has a footprint, but it never exceeds the footprint of the deleted value. A
-    /// quota therefore never prevents a delete.
+    /// quota therefore never prevents a delete. For that reason, a drop marker has no footprint.
     #[must_use]
     pub fn footprint_bytes(&self, id: &RowId) -> u64 {
+        if let Self::Dropped(_) = self {
+            return 0;
+        }
         let size = self.rules().size_bytes().unwrap_or(0);
         size.saturating_add(key_bytes(id) + self.rules().overhead_bytes())
     }
@@ -267,7 +286,7 @@ pub fn merge(
     change: &ChangeMeta<'_>,
 ) -> Result<(Option<Row>, Vec<LosingVersion>), TypeMismatch> {
     let record_type = delta.record_type();
-    let mut row = row.unwrap_or_else(|| Row::empty(record_type));
+    let mut row = row.unwrap_or_else(|| Row::empty_part(record_type, delta.part()));
     let losing_versions = match delta {
         Delta::Purge(purge) => (row.record_type() == record_type).then(|| {
             row.rules_mut().purge(purge);

@@ -11,6 +11,7 @@ use crate::model::change::{Content, DOT_BYTES};
 use crate::model::ids::SubKey;
 use crate::model::object::{ObjectVersion, null_version, pair_bytes};
 use crate::model::record::{RecordType, Version};
+use crate::model::rows::{Collection, Purge};
 
 /// An operation on one record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,6 +109,11 @@ pub enum Operation {
         /// Whether the bucket is versioned.
         keeps_versions: bool,
     },
+    /// Removes all members of a set or all fields of a map. Additions that this region has not yet
+    /// observed remain.
+    Drop(Collection),
+    /// Purges dropped values or a drop marker. Only a partition's leader issues this operation.
+    Sweep(Purge),
 }
 
 impl Operation {
@@ -142,6 +148,8 @@ impl Operation {
             | Self::SetObjectAcl { .. }
             | Self::ExpireVersion { .. } => RecordType::Object,
             Self::UpdateUpload { .. } => RecordType::Upload,
+            Self::Drop(collection) => collection.record_type(),
+            Self::Sweep(purge) => purge.record_type,
         }
     }
 
@@ -204,6 +212,9 @@ impl Operation {
                     .map(|(part, version)| part.as_str().len() + version.size_bytes() + 16)
                     .sum::<usize>()
                     + sizes(remove)
+            }
+            Self::Sweep(purge) => {
+                purge.part.as_ref().map_or(0, |part| part.as_str().len()) + purge.expired.len() * DOT_BYTES
             }
             _ => 16,
         }

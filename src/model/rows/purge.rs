@@ -24,7 +24,7 @@ pub struct Purge {
     pub record_type: RecordType,
     /// Subkey of the row, or `None` for a single-row record.
     pub part: Option<SubKey>,
-    /// Expired versions that are not stable yet. Their values are discarded.
+    /// Expired or dropped versions that need not be stable. Their values are discarded.
     pub expired: Vec<Dot>,
     /// Tombstones and expired versions that are stable. They are removed without a trace.
     pub stable: Vec<Dot>,
@@ -64,6 +64,8 @@ pub enum PurgeTrigger {
     Expiration(WallTime),
     /// The tombstone with this dot becomes stable.
     Stability(Dot),
+    /// The row is the drop marker of a set or map, whose other rows must be swept.
+    Drop,
 }
 
 impl Row {
@@ -76,6 +78,9 @@ impl Row {
     pub fn purge_triggers(&self, id: &RowId) -> Vec<PurgeTrigger> {
         if id.record.namespace.is_system() {
             return Vec::new();
+        }
+        if let Self::Dropped(_) = self {
+            return vec![PurgeTrigger::Drop];
         }
         let rules = self.rules();
         let earliest = rules.expirations().into_iter().map(|(_, at)| at).min();

@@ -40,9 +40,64 @@ pub enum Summary {
     },
     /// The current version of an object.
     Object(ObjectSummary),
+    /// Like [`Self::Parts`], for a record with TTLs or a drop marker. Only the rows show whether
+    /// such a record still exists.
+    Transient {
+        /// Number of stored members or fields, visible or not. 0 for single-row records.
+        count: u64,
+        /// Number of [transient](Row::is_transient) rows. Never 0.
+        transient: u64,
+    },
+}
+
+/// The number of parts and the number of transient rows in a multi-row record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct PartCounts {
+    parts: u64,
+    transient: u64,
+}
+
+impl PartCounts {
+    /// Returns the counts for one row. `None` represents an absent row.
+    #[must_use]
+    pub fn for_row(row: Option<&Row>) -> Self {
+        Self {
+            parts: row.is_some_and(|row| !matches!(row, Row::Dropped(_))).into(),
+            transient: row.is_some_and(Row::is_transient).into(),
+        }
+    }
 }
 
 impl Summary {
+    /// Returns the summary of an existing counter or flag.
+    pub(super) fn single_row(has_ttl: bool) -> Self {
+        match has_ttl {
+            true => Self::Transient {
+                count: 0,
+                transient: 1,
+            },
+            false => Self::Parts { count: 0 },
+        }
+    }
+
+    /// Returns the summary of a set, map or upload after the counts of one row have changed.
+    #[must_use]
+    pub fn with_counts(summary: Option<&Self>, before: PartCounts, after: PartCounts) -> Option<Self> {
+        let (count, transient) = match summary {
+            Some(Self::Parts { count }) => (*count, 0),
+            Some(Self::Transient { count, transient }) => (*count, *transient),
+            _ => (0, 0),
+        };
+        let count = count.saturating_add(after.parts).saturating_sub(before.parts);
+        match transient
+            .saturating_add(after.transient)
+            .saturating_sub(before.transient)
+        {
+            0 => (count > 0).then_some(Self::Parts { count }),
+            transient => Some(Self::Transient { count, transient }),
+        }
+    }
+
     /// Returns whether a delete marker hides the record from ordinary listings.
     #[must_use]
     pub fn is_hidden(&self) -> bool {
@@ -52,20 +107,23 @@ impl Summary {
     /// Folds one row into `summary`, to rebuild a summary while scanning all rows of a record.
     #[must_use]
     pub fn with_row(summary: Option<Self>, id: &RowId, row: &Row) -> Option<Self> {
-        let Some(part) = &id.sub_key else {
+        let record_type = id.record.record_type;
+        if !record_type.has_parts() {
             return row.summary();
-        };
-        match summary {
-            Some(Self::Object(current)) => {
-                let versions = ObjectSummary::from_row(part, row).into_iter().chain([current]);
-                ObjectSummary::newest(versions).map(Self::Object)
-            }
-            _ if id.record.record_type == RecordType::Object => {
-                ObjectSummary::from_row(part, row).map(Self::Object)
-            }
-            Some(Self::Parts { count }) => Some(Self::Parts { count: count + 1 }),
-            _ => Some(Self::Parts { count: 1 }),
         }
+        let (RecordType::Object, Some(part)) = (record_type, &id.sub_key) else {
+            return Self::with_counts(
+                summary.as_ref(),
+                PartCounts::default(),
+                PartCounts::for_row(Some(row)),
+            );
+        };
+        let current = match summary {
+            Some(Self::Object(current)) => Some(current),
+            _ => None,
+        };
+        let versions = ObjectSummary::from_row(part, row).into_iter().chain(current);
+        ObjectSummary::newest(versions).map(Self::Object)
     }
 }
 

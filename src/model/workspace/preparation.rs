@@ -3,6 +3,7 @@
 //!
 //! A rejected request leaves the commit and the overlay unchanged.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use crate::model::change::{Change, Commit, Delta};
@@ -154,13 +155,14 @@ impl Preparation {
             Operation::UpdateSet { add, remove } => {
                 let (add, remove) = (add.iter().cloned(), remove.iter().cloned());
                 let removals = remove.map(|member| Delta::MemberRemove { member });
-                let additions = add.map(|member| Delta::MemberAdd { member });
+                let additions = add.map(|member| Delta::MemberAdd { member }.until(request.expires_at));
                 self.write_parts(workspace, request, removals.chain(additions))
             }
             Operation::UpdateMap { set, remove } => {
                 let (set, remove) = (set.iter().cloned(), remove.iter().cloned());
                 let removals = remove.map(|field| Delta::FieldRemove { field });
-                let additions = set.map(|(field, value)| Delta::FieldPut { field, value });
+                let additions =
+                    set.map(|(field, value)| Delta::FieldPut { field, value }.until(request.expires_at));
                 self.write_parts(workspace, request, removals.chain(additions))
             }
             Operation::UpdateUpload { set, remove } => {
@@ -200,8 +202,29 @@ impl Preparation {
                 is_current,
                 keeps_versions,
             } => self.expire_version(workspace, request, (id, *timestamp, *is_current), *keeps_versions),
+            Operation::Drop(collection) => self.write_if_stored(workspace, request, Delta::Drop(*collection)),
+            Operation::Sweep(purge) => self.write_if_stored(workspace, request, Delta::Purge(purge.clone())),
             _ => self.write_row(workspace, request),
         }
+    }
+
+    /// Applies a delta to a set or map, unless the record has no rows.
+    fn write_if_stored<S: RowSource>(
+        &mut self,
+        workspace: &mut Workspace<'_, S>,
+        request: &WriteRequest,
+        delta: Delta,
+    ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
+        let record = request.record();
+        let is_stored = workspace
+            .summary(&record, |source| source.summary(&record))?
+            .after
+            .is_some();
+        let version = is_stored
+            .then(|| self.push(workspace, record, delta))
+            .transpose()?;
+        let (tag, effect) = (None, WriteEffect::Written);
+        Ok(Ok(Applied { version, tag, effect }))
     }
 
     /// Adds a change that purges a row's expired values, and its tombstones that `stable` covers.
@@ -340,12 +363,10 @@ impl Preparation {
         {
             id.sub_key = upload_part(upload, 0);
         }
-        let stale;
         let row = if mutation::is_on(Mutation::StalePrecondition) {
-            stale = workspace.source.row(&id)?;
-            stale.as_ref()
+            workspace.source.row(&id)?.map(Cow::Owned)
         } else {
-            workspace.row(&id)?
+            workspace.visible_row(&id, self.now)?
         };
         Ok(rejection(row.and_then(|row| row.entity_tag(self.now))))
     }
@@ -362,6 +383,11 @@ impl Preparation {
             Some(row) if row.record_type() == record.record_type => row,
             _ => &empty_row,
         };
+        // An addition builds on the visible value. A delete also removes expired values.
+        let row = match request.operation {
+            Operation::AddCounter { .. } => row.visible_at(self.now, None),
+            _ => Cow::Borrowed(row),
+        };
         let delta = match row.rules().prepare(request, self.commit.origin) {
             Ok(delta) => delta,
             Err(rejection) => return Ok(Err(rejection)),
@@ -370,8 +396,12 @@ impl Preparation {
             Some(delta) => Some(self.push(workspace, record, delta)?),
             None => None, // No-op: an absent row stays absent.
         };
-        let row = workspace.row(&id)?;
-        let (tag, effect) = row.unwrap_or(&empty_row).rules().write_result(version, self.now);
+        let row = workspace.visible_row(&id, self.now)?;
+        let (tag, effect) = row
+            .as_deref()
+            .unwrap_or(&empty_row)
+            .rules()
+            .write_result(version, self.now);
         Ok(Ok(Applied { version, tag, effect }))
     }
 
@@ -392,12 +422,15 @@ impl Preparation {
                 .expect("every delta of a multi-row record has a part")
                 .clone();
             let id = record.clone().sub_row(part);
-            let exists = workspace.row(&id)?.is_some();
+            let is_visible = workspace
+                .visible_row(&id, self.now)?
+                .map(|row| !row.rules().is_empty());
+            let exists = is_visible == Some(true);
             if delta.is_removal() {
-                if !exists {
+                if is_visible.is_none() {
                     continue; // Nothing to remove.
                 }
-                removed += 1;
+                removed += usize::from(exists);
             } else if !exists || record.record_type != RecordType::Set {
                 // Set members count only when new. Other parts count every time they are set.
                 added += 1;
@@ -405,7 +438,7 @@ impl Preparation {
             version = Some(self.push(workspace, record.clone(), delta)?);
         }
         let tag = match request.row() {
-            Some(only) => workspace.row(&only)?,
+            Some(only) => workspace.visible_row(&only, self.now)?,
             None => None,
         };
         Ok(Ok(Applied {

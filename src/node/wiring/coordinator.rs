@@ -151,8 +151,8 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, clock, peers, groups, access}, replicas, sessions, iam);
     let audit_heads = component!(AuditHeads: node.{identity, clock, database}, replicas, iam);
     let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor);
-    let dropped_data =
-        component!(DroppedData: node.{database, groups, namespaces, quotas}, handles, admitter);
+    let dropped_data = component!(DroppedData:
+        node.{database, local_replica, groups, partitions, namespaces, quotas}, handles, admitter);
     let inspector = component!(Inspector: node.{identity, status}, credentials, executor);
     let node_admin = component!(NodeAdmin: node.{identity, local_replica, peers}, raft, configuration);
     let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub});

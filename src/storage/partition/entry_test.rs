@@ -199,6 +199,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
             policy,
             precondition: Precondition::None,
             operation,
+            expires_at: None,
         };
         if write.has_entity_tag() {
             write.precondition = condition;

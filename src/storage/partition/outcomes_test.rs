@@ -125,6 +125,7 @@ fn add(key: &str, amount: i64, fingerprint: u8) -> Transaction {
             policy: ConflictPolicy::Lww,
             precondition: Precondition::None,
             operation: Operation::AddCounter { amount },
+            expires_at: None,
         }],
         idempotency: Some(Idempotency {
             scope: scope(key),

@@ -82,6 +82,15 @@ impl PurgeScan {
         }
     }
 
+    /// Returns a cursor over the drop markers of a partition's sets and maps.
+    pub fn drop_markers(partition: PartitionId) -> Self {
+        Self {
+            ranges: [purge::range_through(partition, PurgeTrigger::Drop)].into(),
+            expired_through: WallTime::default(),
+            stable: VersionVector::new(),
+        }
+    }
+
     /// Returns as many rows as one entry can read and commit, or `None` if no rows are left.
     pub fn next_batch(&mut self, store: &dyn Store) -> Result<Option<PurgeBatch>, ReadError> {
         let (mut rows, mut bytes) = (Vec::new(), 0);

@@ -261,6 +261,7 @@ fn transaction(partition: PartitionId, write: &Write) -> Transaction {
             policy: ConflictPolicy::Lww,
             precondition: Precondition::None,
             operation: write.operation.clone(),
+            expires_at: None,
         }],
         idempotency,
     }

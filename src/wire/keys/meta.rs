@@ -20,6 +20,8 @@ pub(crate) const USAGE_TAG: u8 = 0x0a;
 pub(crate) const EXPIRATION_TAG: u8 = 0x11;
 /// Key tag for the index of tombstones. See [`crate::wire::keys::purge`].
 pub(crate) const TOMBSTONE_TAG: u8 = 0x12;
+/// Tag of the purge index entries for the drop markers of sets and maps.
+pub(crate) const DROP_TAG: u8 = 0x13;
 
 const CLOSED_TIMESTAMP_FLOOR_TAG: u8 = 0x06;
 

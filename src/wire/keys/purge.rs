@@ -7,7 +7,7 @@ use crate::model::ids::PartitionId;
 use crate::model::rows::PurgeTrigger;
 use crate::model::vector::Dot;
 use crate::wire::codec::DecodeError;
-use crate::wire::keys::meta::{EXPIRATION_TAG, TOMBSTONE_TAG};
+use crate::wire::keys::meta::{DROP_TAG, EXPIRATION_TAG, TOMBSTONE_TAG};
 use crate::wire::keys::row::{KeyRange, RowKey};
 use crate::wire::keys::{KeyReader, end_of_prefix};
 
@@ -27,6 +27,7 @@ pub fn encode(partition: PartitionId, trigger: PurgeTrigger, row_key: &[u8]) -> 
             bytes = prefix(EXPIRATION_TAG, partition);
             bytes.extend_from_slice(&at.as_micros().to_be_bytes());
         }
+        PurgeTrigger::Drop => bytes = prefix(DROP_TAG, partition),
         PurgeTrigger::Stability(Dot { replica, seq }) => {
             let region = replica.region.as_str().as_bytes();
             bytes = prefix(TOMBSTONE_TAG, partition);
@@ -48,6 +49,7 @@ pub fn decode_row_key(bytes: &[u8]) -> Result<RowKey, DecodeError> {
     let mut reader = KeyReader::new(SUBJECT, bytes);
     let (tag, _partition) = (reader.u8()?, reader.u16()?);
     let trigger_bytes = match tag {
+        DROP_TAG => 0,
         EXPIRATION_TAG => 8,
         TOMBSTONE_TAG => usize::from(reader.u8()?) + 12,
         _ => return Err(reader.error("unexpected tag")),
@@ -75,17 +77,18 @@ pub fn decode_size(bytes: &[u8]) -> Result<usize, DecodeError> {
 
 /// Returns the ranges that hold all entries of a partition.
 #[must_use]
-pub fn partition_ranges(partition: PartitionId) -> [KeyRange; 2] {
-    [EXPIRATION_TAG, TOMBSTONE_TAG].map(|tag| KeyRange::from_prefix(prefix(tag, partition)))
+pub fn partition_ranges(partition: PartitionId) -> [KeyRange; 3] {
+    [EXPIRATION_TAG, TOMBSTONE_TAG, DROP_TAG].map(|tag| KeyRange::from_prefix(prefix(tag, partition)))
 }
 
 /// Returns the range of the entries up to and including `last`: the expirations through its time,
-/// or the tombstones of its replica through its sequence number.
+/// the tombstones of its replica through its sequence number, or all drop markers.
 #[must_use]
 pub fn range_through(partition: PartitionId, last: PurgeTrigger) -> KeyRange {
     let first = match last {
         PurgeTrigger::Expiration(_) => PurgeTrigger::Expiration(WallTime::default()),
         PurgeTrigger::Stability(dot) => PurgeTrigger::Stability(Dot { seq: 0, ..dot }),
+        PurgeTrigger::Drop => PurgeTrigger::Drop,
     };
     KeyRange {
         from: encode(partition, first, &[]),
@@ -114,6 +117,8 @@ mod tests {
         for (trigger, last, is_due) in [
             (at(255), at(255), true),
             (at(256), at(255), false),
+            (PurgeTrigger::Drop, PurgeTrigger::Drop, true),
+            (PurgeTrigger::Drop, at(u64::MAX), false),
             (stable("a", 255), stable("a", 255), true),
             (stable("a", 256), stable("a", 255), false),
             (stable("a", 1), stable("b", 255), false),

@@ -3,6 +3,7 @@
 
 use crate::model::ids::{Key, Namespace, PartitionId, SubKey};
 use crate::model::record::{RecordId, RowId};
+use crate::model::rows::Collection;
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::{KeyReader, end_of_prefix, push_namespace};
 
@@ -71,7 +72,8 @@ impl RowKey {
             "" => None,
             text => Some(SubKey::new(text).map_err(|e| reader.error(&e.to_string()))?),
         };
-        if sub_key.is_some() != record_type.has_parts() {
+        // The row of a set or map that has no sub-key is its drop marker.
+        if sub_key.is_some() != record_type.has_parts() && Collection::for_type(record_type).is_none() {
             return Err(reader.error("the presence of a sub-key does not match its record type"));
         }
         Ok(Self {
@@ -97,8 +99,8 @@ impl RowKey {
         KeyRange::from_prefix(prefix)
     }
 
-    /// Returns the key range of a record's set members or map fields. If `after` is given, the
-    /// range starts just past that member or field.
+    /// Returns the key range of a record's set members or map fields, without its drop marker. If
+    /// `after` is given, the range starts just past that member or field.
     #[must_use]
     pub fn parts_range(partition: PartitionId, record: &RecordId, after: Option<&str>) -> KeyRange {
         let mut range = KeyRange::from_prefix(record_prefix(partition, record));
@@ -152,7 +154,8 @@ mod tests {
         for record_type in RecordType::ALL {
             for sub_key in [None, Some("m")] {
                 let bytes = RowKey::encode(PartitionId(1), &row("shop", record_type, "k", sub_key));
-                let is_valid = record_type.has_parts() == sub_key.is_some();
+                let is_marker = matches!(record_type, RecordType::Set | RecordType::Map) && sub_key.is_none();
+                let is_valid = record_type.has_parts() == sub_key.is_some() || is_marker;
                 assert_eq!(
                     RowKey::decode(&bytes).is_ok(),
                     is_valid,

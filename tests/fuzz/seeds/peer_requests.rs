@@ -44,6 +44,7 @@ fn write(operation: Operation, precondition: Precondition) -> WriteRequest {
         policy: ConflictPolicy::Siblings,
         precondition,
         operation,
+        expires_at: None,
     }
 }
 
@@ -259,10 +260,12 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::Members(MemberPage {
             members: vec![text()],
             next: next.clone(),
+            expirations: std::collections::BTreeMap::new(),
         }),
         QueryResult::Fields(FieldPage {
             fields: vec![(text(), Bytes::from_static(b"[1]"))],
             next: None,
+            expirations: std::collections::BTreeMap::new(),
         }),
         QueryResult::Keys(ListingPage {
             keys: vec![listed],

@@ -101,6 +101,8 @@ pub(crate) fn deltas() -> Vec<Delta> {
         Delta::CounterTotals {
             increments: 70_000,
             decrements: 3,
+            is_first: false,
+            expiration: None,
         },
         Delta::CounterFloors {
             floors: vec![(replica("eu-west", 2), 5, 0)],
@@ -251,6 +253,8 @@ pub(crate) fn counter_row() -> Row {
     let totals = |increments| Delta::CounterTotals {
         increments,
         decrements: 3,
+        is_first: false,
+        expiration: None,
     };
     let floors = vec![(replica("r1", 1), 5, 0)];
     row(&[totals(70_000), totals(u64::MAX), Delta::CounterFloors { floors }])

@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 use crate::api::endpoints::{Endpoint, Handler, Verb, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::v1::data::operation_input::{BuildOperation, OperationInput, check_parsed};
+use crate::api::v1::data::operation_input::{BuildOperation, OperationInput, check_parsed, expiration};
 use crate::api::v1::data::{self, preconditions, siblings};
 use crate::api::{body, headers, responses};
 use crate::model::hlc::WallTime;
@@ -50,15 +50,14 @@ struct BatchRequest<'a> {
 }
 
 /// One operation in a batch. It also accepts the body fields of the equivalent standalone request.
-/// A register `put` takes `value` (text) or `value_base64`, and optionally `content_type` and
-/// `ttl_seconds`.
+/// A register `put` takes `value` (text) or `value_base64`, and optionally `content_type`.
 #[derive(Deserialize, ToSchema)]
 struct BatchOperation {
     /// The type of the record.
     #[schema(example = "counter")]
     r#type: String,
     /// The operation: `put` or `delete` for a register, `add` or `delete` for a counter, `update`
-    /// for a set or map, and so on.
+    /// or `delete` for a set or map, and so on.
     #[schema(example = "add")]
     op: String,
     /// The record key. All keys in a batch must have the same `{tag}`.
@@ -73,6 +72,8 @@ struct BatchOperation {
     /// For registers, the causal context from a previous read, as in the `Atoll-Context` header.
     /// The `version` of a result is also accepted.
     context: Option<String>,
+    /// Equivalent to the `ttl_seconds` query parameter of the standalone request.
+    ttl_seconds: Option<u64>,
 }
 
 /// The response to a batch.
@@ -239,17 +240,20 @@ fn parse_write(
         entry: Some(entry),
         context: context.transpose()?,
         part: None,
-        now,
     })?;
     let precondition =
         preconditions::from_operation(common.if_match.as_deref(), common.if_none_match.as_deref())?;
-    let write = WriteRequest::new(namespace.clone(), key, precondition, operation);
+    let expires_at = expiration(&operation, common.ttl_seconds, now)?;
+    let write = WriteRequest::new(namespace.clone(), key, precondition, operation).expiring_at(expires_at);
     if write.precondition != Precondition::None && write.row().is_none() {
         return Err(Problem::invalid(format!(
             "if_match and if_none_match apply to one member or field of a {}, but the operation \
              targets {}: use a separate operation for each",
             common.r#type,
-            write.operation.changes_max()
+            match write.operation {
+                Operation::Drop(_) => "all of them".to_owned(),
+                _ => write.operation.changes_max().to_string(),
+            }
         )));
     }
     Ok(write)

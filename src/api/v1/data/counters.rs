@@ -5,7 +5,7 @@ use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
 use crate::api::endpoints::Verb::{Delete, Get, Post};
-use crate::api::endpoints::{Content, Endpoint, Handler, json};
+use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::data::batch::{OperationEffect, text_if_large};
 use crate::api::v1::data::operation_input::OperationInput;
@@ -26,6 +26,11 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Adds to a counter and returns the new value.",
         Handler::Write(Counter, "add", add),
     )
+    .query(&[Parameter::Number(
+        "ttl_seconds",
+        "Expires the counter after this many seconds, unless it already has a TTL. An expired \
+         counter restarts from zero",
+    )])
     .request_body("the body", limits::REQUEST_BODY_BYTES_MAX, json::<Addition>())
     .responses(200, "The value in this region", json::<OperationEffect>()),
     Endpoint::new(

@@ -81,6 +81,8 @@ async fn an_overflow_is_a_conflict_and_changes_nothing() {
         let delta = Delta::CounterTotals {
             increments: u64::MAX,
             decrements: 0,
+            is_first: false,
+            expiration: None,
         };
         server.remote_change(region, "huge", delta).await;
     }

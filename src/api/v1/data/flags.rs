@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, json};
+use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::response::{ReadContext, keys_endpoint};
@@ -24,6 +24,10 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Enables or disables a flag.",
         Handler::Write(Flag, "put", put),
     )
+    .query(&[Parameter::Number(
+        "ttl_seconds",
+        "Expires the flag after this many seconds, at most ten years",
+    )])
     .request_body("the body", limits::REQUEST_BODY_BYTES_MAX, json::<State>())
     .responses(204, "Written", Content::Empty),
     Endpoint::new(Get, KEY, "Reads a flag.", Handler::Read(Flag, render)).responses(

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, json};
+use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, Parameter, json};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::data::batch::OperationEffect;
 use crate::api::v1::data::json_fields::{self, JsonFields};
 use crate::api::v1::data::operation_input::OperationInput;
-use crate::api::v1::data::response::{ReadContext, keys_endpoint};
+use crate::api::v1::data::response::{ReadContext, expiration_texts, keys_endpoint};
 use crate::api::v1::data::sets;
 use crate::api::{body, errors, responses};
 use crate::model::ids::SubKey;
@@ -21,10 +21,14 @@ use crate::model::limits;
 use crate::model::record::RecordType::Map;
 use crate::model::request::Operation;
 use crate::model::results::{FieldPage, QueryResult};
-use crate::model::rows::Row;
+use crate::model::rows::{Collection, Row};
 
 const KEY: &str = "/v1/data/{namespace}/maps/{key}";
 const FIELD: &str = "/v1/data/{namespace}/maps/{key}/{field}";
+const TTL: &[Parameter] = &[Parameter::Number(
+    "ttl_seconds",
+    "Expires each written field after this many seconds, at most ten years",
+)];
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
@@ -34,6 +38,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          remains in the map.",
         Handler::Write(Map, "update", update),
     )
+    .query(TTL)
     .request_body(
         "the body",
         limits::REQUEST_BODY_BYTES_MAX,
@@ -54,6 +59,14 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     .query(PAGE)
     .responses(200, "A page of fields", json::<Fields>()),
     Endpoint::new(
+        Delete,
+        KEY,
+        "Drops a map of any size by removing all fields that this region has observed. Concurrent \
+         writes in other regions are preserved.",
+        Handler::Write(Map, "delete", delete),
+    )
+    .responses(204, "Dropped, or was empty", Content::Empty),
+    Endpoint::new(
         Get,
         FIELD,
         "Reads a field of a map.",
@@ -70,6 +83,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Sets a field of a map to a JSON value, at most 100 levels deep.",
         Handler::Write(Map, "", put_field),
     )
+    .query(TTL)
     .request_body(
         "the value",
         limits::VALUE_BYTES_MAX,
@@ -109,6 +123,8 @@ struct MapUpdate<'a> {
 struct Fields {
     /// Fields and their values, in byte order.
     fields: std::collections::BTreeMap<String, serde_json::Value>,
+    /// Expiration times (RFC 3339) of the fields that have a TTL. Omitted if there are none.
+    expirations: Option<std::collections::BTreeMap<String, String>>,
     /// Cursor to pass as `after` for the next page; null on the last page.
     next: Option<String>,
 }
@@ -138,6 +154,11 @@ fn operation(update: &MapUpdate<'_>, body: &Bytes) -> Result<Operation, Problem>
         set: set.collect::<Result<_, Problem>>()?,
         remove: sets::parse_sub_keys("remove", &update.remove)?,
     })
+}
+
+fn delete(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    input.ensure_no_fields()?;
+    Ok(Operation::Drop(Collection::Map))
 }
 
 fn put_field(input: &OperationInput<'_>) -> Result<Operation, Problem> {
@@ -190,7 +211,12 @@ fn page_text(page: &FieldPage) -> Vec<u8> {
         text.push(b':');
         text.extend_from_slice(value);
     }
-    text.extend_from_slice(b"},\"next\":");
+    text.push(b'}');
+    if !page.expirations.is_empty() {
+        text.extend_from_slice(b",\"expirations\":");
+        write_json(&mut text, &expiration_texts(&page.expirations));
+    }
+    text.extend_from_slice(b",\"next\":");
     write_json(&mut text, &page.next);
     text.push(b'}');
     text

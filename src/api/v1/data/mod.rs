@@ -26,6 +26,8 @@ mod batch_test;
 #[cfg(test)]
 mod counters_test;
 #[cfg(test)]
+mod expiration_test;
+#[cfg(test)]
 mod guarantees_test;
 #[cfg(test)]
 mod idempotency_test;

@@ -1,5 +1,7 @@
 //! The input from which each record type builds its write operations.
 
+use std::time::Duration;
+
 use serde::Deserialize;
 use serde::de::value::MapDeserializer;
 use serde_json::value::RawValue;
@@ -10,6 +12,7 @@ use crate::api::problem::Problem;
 use crate::api::v1::data::json_fields::JsonFields;
 use crate::model::hlc::WallTime;
 use crate::model::ids::SubKey;
+use crate::model::limits;
 use crate::model::record::Version;
 use crate::model::request::Operation;
 
@@ -25,7 +28,6 @@ pub(crate) struct OperationInput<'a> {
     pub(crate) context: Option<Vec<Version>>,
     /// The set member or map field named in the URL path, if any.
     pub(super) part: Option<SubKey>,
-    pub(crate) now: WallTime,
 }
 
 impl<'a> OperationInput<'a> {
@@ -64,8 +66,48 @@ impl<'a> OperationInput<'a> {
     }
 }
 
+/// Converts the TTL of `operation` to an expiration time.
+///
+/// # Errors
+/// Returns 400 if the TTL is out of range, or if the operation is a delete.
+pub(super) fn expiration(
+    operation: &Operation,
+    ttl_seconds: Option<u64>,
+    now: WallTime,
+) -> Result<Option<WallTime>, Problem> {
+    let Some(seconds) = ttl_seconds else {
+        return Ok(None);
+    };
+    if let Operation::DeleteRegister { .. }
+    | Operation::ResetCounter
+    | Operation::DeleteFlag
+    | Operation::Drop(_) = operation
+    {
+        return Err(Problem::invalid(
+            "a delete does not accept ttl_seconds: remove the field",
+        ));
+    }
+    // A TTL of zero would be equivalent to a delete.
+    if seconds == 0 || seconds > limits::TTL_SECONDS_MAX {
+        return Err(Problem::invalid(format!(
+            "ttl_seconds is {seconds}: use 1 to {} (ten years), or omit it to keep the value \
+             indefinitely",
+            limits::TTL_SECONDS_MAX
+        )));
+    }
+    Ok(Some(now.plus(Duration::from_secs(seconds))))
+}
+
 /// Names of the JSON fields that every batch operation accepts, as defined by `BatchOperation`.
-const COMMON_FIELDS: [&str; 6] = ["type", "op", "key", "if_match", "if_none_match", "context"];
+const COMMON_FIELDS: [&str; 7] = [
+    "type",
+    "op",
+    "key",
+    "if_match",
+    "if_none_match",
+    "context",
+    "ttl_seconds",
+];
 
 /// Deserializes the type-specific fields of a batch operation.
 ///

@@ -1,8 +1,6 @@
 //! Register endpoints. A register stores raw bytes and supports entity tags, preconditions and
 //! siblings.
 
-use std::time::Duration;
-
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use base64::Engine as _;
@@ -21,7 +19,6 @@ use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::response::{ReadContext, keys_endpoint};
 use crate::api::v1::data::siblings::{self, Siblings};
 use crate::model::change::{self, ConflictPolicy};
-use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::record::RecordType::Register;
 use crate::model::request::Operation;
@@ -92,18 +89,17 @@ struct Entry {
     value: Option<String>,
     value_base64: Option<String>,
     content_type: Option<String>,
-    ttl_seconds: Option<u64>,
 }
 
 fn put(input: &OperationInput<'_>) -> Result<Operation, Problem> {
     let content = if input.entry.is_some() {
-        content_from_entry(input.json()?, input.now)?
+        content_from_entry(input.json()?)?
     } else {
         let http = input.http;
         change::Content {
             content_type: content_type(http.headers)?,
             payload: http.body.clone(),
-            expires_at: expiry(http.query.number("ttl_seconds")?, input.now)?,
+            expires_at: None,
         }
     };
     let context = input.context.clone();
@@ -116,7 +112,7 @@ fn delete(input: &OperationInput<'_>) -> Result<Operation, Problem> {
     Ok(Operation::DeleteRegister { context })
 }
 
-fn content_from_entry(entry: Entry, now: WallTime) -> Result<change::Content, Problem> {
+fn content_from_entry(entry: Entry) -> Result<change::Content, Problem> {
     let (payload, default_type) = match (entry.value, entry.value_base64) {
         (Some(text), None) => (Bytes::from(text), "text/plain; charset=utf-8"),
         (None, Some(text)) => {
@@ -146,20 +142,8 @@ fn content_from_entry(entry: Entry, now: WallTime) -> Result<change::Content, Pr
     Ok(change::Content {
         content_type,
         payload,
-        expires_at: expiry(entry.ttl_seconds, now)?,
+        expires_at: None,
     })
-}
-
-fn expiry(ttl_seconds: Option<u64>, now: WallTime) -> Result<Option<WallTime>, Problem> {
-    match ttl_seconds {
-        // A TTL of zero would be equivalent to a delete.
-        Some(seconds) if seconds == 0 || seconds > limits::TTL_SECONDS_MAX => Err(Problem::invalid(format!(
-            "ttl_seconds is {seconds}: use 1 to {} (ten years), or omit it to keep the register \
-             indefinitely",
-            limits::TTL_SECONDS_MAX
-        ))),
-        seconds => Ok(seconds.map(|seconds| now.plus(Duration::from_secs(seconds)))),
-    }
 }
 
 /// Returns the content type to store with the value.

@@ -10,7 +10,7 @@ use crate::api::problem::Problem;
 use crate::api::state::DataApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::v1::data::idempotency::request_idempotency;
-use crate::api::v1::data::operation_input::OperationInput;
+use crate::api::v1::data::operation_input::{OperationInput, expiration};
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::{batch, read_body};
 use crate::model::ids::Namespace;
@@ -98,11 +98,11 @@ fn transaction(
                 entry: None,
                 context: data_headers.context.take(),
                 part: sub_key,
-                now,
             })?;
+            let expires_at = expiration(&operation, http.query.number("ttl_seconds")?, now)?;
             let precondition = std::mem::take(&mut data_headers.conditions).into_precondition();
             let write = WriteRequest::new(record.namespace, record.key, precondition, operation);
-            vec![write]
+            vec![write.expiring_at(expires_at)]
         }
         _ => batch::parse_writes(namespace, http, now)?,
     };

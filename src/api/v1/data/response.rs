@@ -1,5 +1,8 @@
 //! Renders coordinator responses as HTTP: common headers, entity tags, listings and write results.
 
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
@@ -8,8 +11,8 @@ use utoipa::ToSchema;
 
 use crate::api::endpoints::{Endpoint, Handler, KEYS, Verb, json};
 use crate::api::headers::{
-    ATOLL_CONSISTENCY, ATOLL_CONTEXT, ATOLL_LEADER, ATOLL_SESSION, ATOLL_STALENESS_MS, ATOLL_VERSION,
-    IDEMPOTENT_REPLAYED,
+    ATOLL_CONSISTENCY, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_LEADER, ATOLL_SESSION, ATOLL_STALENESS_MS,
+    ATOLL_VERSION, IDEMPOTENT_REPLAYED,
 };
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
@@ -97,12 +100,40 @@ fn render_result(
     query_result: QueryResult,
 ) -> HttpResult {
     match (http.endpoint.handler, &read.request.action, query_result) {
-        (Handler::Read(_, render_read), _, query_result) => render_read(read, query_result),
+        (Handler::Read(_, render_read), _, query_result) => {
+            let expires_at = match &query_result {
+                QueryResult::Row(row) => row.expires_at(),
+                _ => None,
+            };
+            let mut response = render_read(read, query_result)?;
+            if let Some(expires_at) = expires_at {
+                let value =
+                    HeaderValue::try_from(time_text(expires_at)).expect("a timestamp is visible ASCII");
+                response.headers_mut().insert(&ATOLL_EXPIRES_AT, value);
+            }
+            Ok(response)
+        }
         (_, Action::Write(transaction), QueryResult::Written(result)) => {
             render_write(http, transaction, result, read.policy, write_only)
         }
         _ => Err(errors::unexpected_result()),
     }
+}
+
+/// Formats an expiration time according to RFC 3339.
+fn time_text(time: WallTime) -> String {
+    // The format ends with the year 9999, but another region can send any time.
+    const MICROS_MAX: u64 = 253_402_300_799_000_000;
+    let since_epoch = Duration::from_micros(time.as_micros().min(MICROS_MAX));
+    humantime::format_rfc3339_millis(UNIX_EPOCH + since_epoch).to_string()
+}
+
+/// Formats the expiration times of the members or fields in a page.
+pub(super) fn expiration_texts(expirations: &BTreeMap<String, WallTime>) -> BTreeMap<String, String> {
+    let expirations = expirations.iter();
+    expirations
+        .map(|(name, at)| (name.clone(), time_text(*at)))
+        .collect()
 }
 
 /// Encodes a session token as a header value.

@@ -1,27 +1,31 @@
 //! Set endpoints. Members are added and removed independently, and an add wins over a concurrent
 //! remove.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, json};
+use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, Parameter, json};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::data::batch::OperationEffect;
 use crate::api::v1::data::operation_input::OperationInput;
-use crate::api::v1::data::response::{ReadContext, keys_endpoint};
+use crate::api::v1::data::response::{ReadContext, expiration_texts, keys_endpoint};
 use crate::api::{errors, responses};
 use crate::model::ids::SubKey;
 use crate::model::limits;
 use crate::model::record::RecordType::Set;
 use crate::model::request::Operation;
 use crate::model::results::QueryResult;
-use crate::model::rows::Row;
+use crate::model::rows::{Collection, Row};
 
 const KEY: &str = "/v1/data/{namespace}/sets/{key}";
 const MEMBER: &str = "/v1/data/{namespace}/sets/{key}/{member}";
+const TTL: &[Parameter] = &[Parameter::Number(
+    "ttl_seconds",
+    "Expires each written member after this many seconds, at most ten years",
+)];
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
@@ -31,6 +35,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          remains in the set.",
         Handler::Write(Set, "update", update),
     )
+    .query(TTL)
     .request_body("the body", limits::REQUEST_BODY_BYTES_MAX, json::<SetUpdate>())
     .responses(
         200,
@@ -46,6 +51,14 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     .query(PAGE)
     .responses(200, "A page of members", json::<Members>()),
     Endpoint::new(
+        Delete,
+        KEY,
+        "Drops a set of any size by removing all members that this region has observed. Concurrent \
+         writes in other regions are preserved.",
+        Handler::Write(Set, "delete", delete),
+    )
+    .responses(204, "Dropped, or was empty", Content::Empty),
+    Endpoint::new(
         Get,
         MEMBER,
         "Checks whether a member is in a set.",
@@ -58,6 +71,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Adds a member to a set. Succeeds even if the member already exists.",
         Handler::Write(Set, "", put_member),
     )
+    .query(TTL)
     .responses(204, "Added, or was already present", Content::Empty),
     Endpoint::new(
         Delete,
@@ -88,6 +102,9 @@ struct SetUpdate {
 struct Members {
     /// The members, in byte order.
     members: Vec<String>,
+    /// Expiration times (RFC 3339) of the members that have a TTL. Omitted if there are none.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    expirations: BTreeMap<String, String>,
     /// Cursor to pass as `after` for the next page; null on the last page.
     next: Option<String>,
 }
@@ -122,6 +139,11 @@ fn update(input: &OperationInput<'_>) -> Result<Operation, Problem> {
     })
 }
 
+fn delete(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    input.ensure_no_fields()?;
+    Ok(Operation::Drop(Collection::Set))
+}
+
 fn put_member(input: &OperationInput<'_>) -> Result<Operation, Problem> {
     let (add, remove) = (vec![input.part()?], Vec::new());
     Ok(Operation::UpdateSet { add, remove })
@@ -137,6 +159,7 @@ fn render(_: &ReadContext<'_>, result: QueryResult) -> HttpResult {
         return Err(errors::unexpected_result());
     };
     Ok(responses::json(&Members {
+        expirations: expiration_texts(&page.expirations),
         members: page.members,
         next: page.next,
     }))

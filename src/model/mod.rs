@@ -32,6 +32,7 @@ pub mod raft;
 pub mod rate_limit;
 pub mod reconciliation;
 pub mod record;
+pub mod region_list;
 pub mod repair;
 pub mod replication;
 pub mod request;

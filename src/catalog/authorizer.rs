@@ -159,11 +159,11 @@ impl Authorizer {
     /// time.
     pub fn keys_valid_for(&self) -> Option<Duration> {
         let max_age = self.access.rules.max_iam_age;
-        if max_age.is_zero() || self.peers.is_empty() {
+        if max_age.is_zero() || self.peers.voters().is_empty() {
             return None;
         }
         let synced_at = self.partitions.read(SYSTEM_PARTITION, |view| {
-            let peers = self.peers.iter();
+            let peers = self.peers.voters().iter();
             let synced_at = peers.filter_map(|peer| view.coverage.as_of(peer.region()));
             // Count from startup if no peer has reported yet.
             synced_at.fold(self.access.started_at, Ord::max)

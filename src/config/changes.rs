@@ -18,11 +18,6 @@ pub enum ChangeError {
          this node"
     )]
     NeedsRestart(&'static str),
-    #[error(
-        "region {0} was added or removed, which requires a rolling restart: restart the nodes \
-         one at a time, or revert the change"
-    )]
-    RegionsChanged(RegionId),
     /// The local node is no longer listed in its region.
     #[error(
         "{node} is no longer listed in region {region} but is still running: remove it first \
@@ -51,13 +46,6 @@ impl ClusterConfig {
         }
         if self.partitions != next.partitions {
             return Err(ChangeError::Immutable("the number of partitions"));
-        }
-        for (one, other) in [(self, next), (next, self)] {
-            for listed in one.regions() {
-                if other.regions().iter().all(|other| other.id != listed.id) {
-                    return Err(ChangeError::RegionsChanged(listed.id));
-                }
-            }
         }
         let (Ok((_, before)), Ok((found, after))) = (self.node(&node), next.node(&node)) else {
             return Err(ChangeError::LocalNodeRemoved { node, region });
@@ -137,7 +125,6 @@ node = [{ id = 'u1', http = 'u:1', quic = 'u:2' }]
                 "partitions = 16",
                 "the number of partitions cannot change",
             ),
-            ("id = 'us'", "id = 'ap'", "region us was added or removed"),
             ("'a:2'", "'a:3'", "the QUIC address of this node has changed"),
             (
                 "'a:2'",

@@ -11,7 +11,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::{Execution, POLL_INTERVAL};
 use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::home_claims::{Home, HomeClaim, HomeClaims};
-use crate::coordinator::regions::RegionRoute;
+use crate::coordinator::regions::{RegionRoute, Regions};
 use crate::coordinator::replicas::{Replicas, ResyncPending};
 use crate::coordinator::response::QueryOutput;
 use crate::coordinator::sessions::Sessions;
@@ -59,6 +59,7 @@ pub(crate) struct Guarantees {
     pub(crate) local_replica: Arc<LocalReplica>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) regions: Arc<Regions>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) global_quorum: Arc<GlobalQuorum>,
@@ -160,7 +161,13 @@ impl Guarantees {
             Action::Configure(..) => PartitionScope::All,
             _ => execution.scope,
         };
-        while let Some(ResyncPending { fallback, reason }) = self.replicas.pending_resync(scope) {
+        loop {
+            // Check on every iteration, because a new node may learn that its region is not a
+            // member while the request is waiting.
+            self.regions.check_has_joined(execution.request)?;
+            let Some(ResyncPending { fallback, reason }) = self.replicas.pending_resync(scope) else {
+                return Ok(None);
+            };
             let remaining = execution.remaining();
             if remaining.is_zero() || (execution.request.origin.region.is_some() && fallback.is_some()) {
                 let region = self.identity.region;
@@ -174,7 +181,6 @@ impl Guarantees {
             }
             sleep(POLL_INTERVAL.min(remaining)).await;
         }
-        Ok(None)
     }
 }
 

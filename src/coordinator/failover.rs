@@ -167,7 +167,7 @@ impl Failover {
 
     /// Sends `request` to the reachable regions, nearest first, until one of them serves it.
     async fn query_regions(&self, execution: &Execution<'_>, mut request: Request) -> Option<Response> {
-        let reachable = self.peers.iter().filter_map(|peer| {
+        let reachable = self.peers.voters().iter().filter_map(|peer| {
             let round_trip = self.peers.connections(&peer.region()).first()?.round_trip();
             Some((round_trip, peer.region()))
         });

@@ -19,13 +19,13 @@ use crate::model::session::Consistency;
 use crate::model::vector::{Dot, VersionVector};
 use crate::partition::{PartitionHandle, PartitionMessage};
 use crate::peers::query::fetch_vectors;
-use crate::replication::shipper::ShipperHandle;
+use crate::replication::shipper::Shippers;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::link::Link;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_region::{self, PeerRegion};
-use crate::topology::peer_regions::PeerRegions;
+use crate::topology::peer_regions::{PeerEpoch, PeerRegions};
 
 /// Waits for a majority of regions on behalf of reads and writes.
 pub(crate) struct GlobalQuorum {
@@ -36,7 +36,7 @@ pub(crate) struct GlobalQuorum {
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     /// Indexed by partition ID.
     pub(crate) handles: Arc<[PartitionHandle]>,
-    pub(crate) shippers: Arc<[ShipperHandle]>,
+    pub(crate) shippers: Arc<Shippers>,
 }
 
 impl GlobalQuorum {
@@ -63,9 +63,7 @@ impl GlobalQuorum {
     /// Waits until a majority of regions has durably applied every change that this region
     /// committed before the call.
     pub(super) async fn wait_for_majority(&self, scope: PartitionScope) {
-        for shipper in self.shippers.iter() {
-            shipper.ship_now();
-        }
+        self.shippers.ship_now();
         if mutation::is_on(Mutation::RespondBeforeMajority) {
             return;
         }
@@ -80,10 +78,15 @@ impl GlobalQuorum {
                 // Register before checking, so that no acknowledgment is missed.
                 acknowledged.as_mut().enable();
                 let forked = self.partitions.read(partition, |view| view.forked_from.clone());
-                let peers = || self.peers.iter().filter(|peer| !forked.contains(&peer.region()));
-                let count = |change| 1 + peer_region::count_regions_with(peers(), partition, change);
-                let majority = self.peers.majority();
-                if last.iter().all(|change| count(change) >= majority) {
+                let epoch = self.peers.current();
+                let peers = || {
+                    epoch
+                        .voters()
+                        .iter()
+                        .filter(|peer| !forked.contains(&peer.region()))
+                };
+                let count = |change| peer_region::count_regions_with(peers(), partition, change);
+                if last.iter().all(|change| count(change) >= epoch.remote_quorum()) {
                     break;
                 }
                 acknowledged.await;
@@ -98,7 +101,15 @@ impl GlobalQuorum {
             return;
         }
         let mut holders: BTreeMap<PartitionId, BTreeMap<RegionId, VersionVector>> = BTreeMap::new();
-        for (peer, vectors) in self.query_majority(scope).await {
+        let responses = loop {
+            let epoch = self.peers.current();
+            tokio::select! {
+                biased;
+                () = self.peers.wait_for_epoch_after(epoch.list.epoch()) => {}
+                responses = self.query_majority(epoch, scope) => break responses,
+            }
+        };
+        for (peer, vectors) in responses {
             for (partition, vector) in vectors {
                 // Ignore partitions that were not requested, which may not even exist.
                 if scope
@@ -117,6 +128,7 @@ impl GlobalQuorum {
     /// Collects version vectors from enough peers to form a majority together with this region.
     async fn query_majority(
         &self,
+        epoch: &PeerEpoch,
         scope: PartitionScope,
     ) -> Vec<(RegionId, BTreeMap<PartitionId, VersionVector>)> {
         let requested = match scope {
@@ -124,9 +136,9 @@ impl GlobalQuorum {
             PartitionScope::All => Vec::new(),
             PartitionScope::Subset(part) => part.iter().collect(),
         };
-        let wanted = self.peers.majority() - 1;
-        let mut queries: FuturesUnordered<_> = self
-            .peers
+        let wanted = epoch.remote_quorum();
+        let mut queries: FuturesUnordered<_> = epoch
+            .voters()
             .iter()
             .map(|peer| {
                 let requested = requested.clone();
@@ -184,7 +196,7 @@ impl GlobalQuorum {
 ///
 /// An unresponsive node causes no delay if other nodes cover the partitions. The caller must apply
 /// a timeout.
-async fn query_region_vectors(
+pub(super) async fn query_region_vectors(
     region: &PeerRegion,
     requested: Vec<PartitionId>,
     required: Vec<PartitionId>,

@@ -99,14 +99,31 @@ pub(crate) struct Regions {
 }
 
 impl Regions {
-    /// Returns all regions of the cluster, with the local region last.
+    /// Returns the regions that count in global quorums, with the local region last.
     pub(crate) fn all(&self) -> Vec<RegionId> {
-        let peers = self.peers.iter().map(|peer| peer.region());
-        peers.chain([self.identity.region]).collect()
+        let epoch = self.peers.current();
+        let local = epoch.is_local_voter().then_some(self.identity.region);
+        epoch
+            .voters()
+            .iter()
+            .map(|peer| peer.region())
+            .chain(local)
+            .collect()
     }
 
+    /// Returns whether `region` counts in global quorums.
     pub(crate) fn contains(&self, region: &RegionId) -> bool {
-        *region == self.identity.region || self.peers.region(region).is_some()
+        self.peers.list().is_voter(region)
+    }
+
+    /// Rejects client requests until this region has been added and promoted.
+    pub(super) fn check_has_joined(&self, request: &Request) -> Result<(), RegionError> {
+        match self.peers.current().join_status(self.identity.region) {
+            Some(status) if is_client_request(request) => Err(RegionError::unavailable(format!(
+                "{status}; nothing was changed, so use another region"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the region that owns a multipart upload's records, or `None` if that region has left
@@ -179,7 +196,7 @@ impl Regions {
         let catching_up = async {
             let request = &request;
             let permit = subrequests.admission.acquire(Queue::ForwardedRequests).await;
-            let querying = self.peers.iter().map(|peer| async move {
+            let querying = self.peers.voters().iter().map(|peer| async move {
                 let route = RegionRoute::new(
                     peer.region(),
                     "which may have objects or records in the namespace",

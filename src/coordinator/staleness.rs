@@ -99,7 +99,7 @@ impl Staleness {
         }
         let mut oldest = now;
         for partition in scope.partitions(self.identity.partitions) {
-            for peer in self.peers.iter() {
+            for peer in self.peers.voters() {
                 let as_of = self
                     .partitions
                     .read(partition, |view| view.coverage.as_of(peer.region()))?;

@@ -103,13 +103,26 @@ impl HealthChecker {
                 .forked()
                 .or_else(|| self.diverged())
                 .or_else(|| self.corruption()),
-            resync_progress: self.resync_progress.lock().describe(now),
+            resync_progress: self.resync_status(now),
             leaderless: leaderless(&region),
             log_percent: u64::try_from(log_percent).unwrap_or(u64::MAX),
             clock_error_ms: clock_error_ms.unsigned_abs(),
-            peers: self.peers.iter().map(sample_peer).collect(),
+            // A learner affects neither quorums nor the freshness of local data.
+            peers: self.peers.voters().iter().map(sample_peer).collect(),
         };
         (inputs, clock_error_ms)
+    }
+
+    /// Describes the progress of a resync, and of this region's admission to the cluster.
+    fn resync_status(&self, now: Tick) -> Option<String> {
+        let epoch = self.peers.current();
+        let progress = self.resync_progress.lock().describe(now);
+        match (epoch.join_status(self.identity.region), progress) {
+            (Some(status), Some(progress)) if epoch.local_state.is_some() => {
+                Some(format!("{status}: {progress}"))
+            }
+            (status, progress) => status.or(progress),
+        }
     }
 
     /// Returns the local failures that keep this node from serving all requests.

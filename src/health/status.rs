@@ -117,16 +117,20 @@ impl StatusReporter {
         let checker = &self.checker;
         let now = checker.clock.tick();
         let timeout_ms = checker.peers.timeout_ms();
+        let epoch = checker.peers.current();
         let local_region = checker.identity.region;
         let view = |(index, peer): (usize, &Arc<PeerRegion>)| {
             let mut view = peer.view(local_region, &checker.partitions, now, timeout_ms);
             // A connection can stay open for a while after its peer has failed.
-            if view.link == LinkState::Up && checker.monitor.is_unresponsive(index) {
+            if view.link == LinkState::Up
+                && index < epoch.voters().len()
+                && checker.monitor.is_unresponsive(index)
+            {
                 view.state = RegionState::Unhealthy;
             }
             view
         };
-        checker.peers.iter().enumerate().map(view).collect()
+        epoch.regions().iter().enumerate().map(view).collect()
     }
 
     /// Returns the health report for probes. A degraded region should still receive traffic. A

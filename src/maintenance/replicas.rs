@@ -66,7 +66,8 @@ impl ReplicaFinder {
 
     /// Returns the partition's replicas across regions, each represented by that region's leader.
     pub(super) fn regions(&self, partition: PartitionId) -> ReplicaSet<RegionId> {
-        let others = self.peers.iter().filter_map(|peer| {
+        let voters = self.peers.voters();
+        let others = voters.iter().filter_map(|peer| {
             // Two nodes may claim leadership during a failover, but a region gets only one vote.
             let mut leaders = peer
                 .links()
@@ -84,7 +85,7 @@ impl ReplicaFinder {
         ReplicaSet {
             local: self.identity.region,
             others,
-            expected: self.peers.iter().map(|peer| peer.region()).collect(),
+            expected: voters.iter().map(|peer| peer.region()).collect(),
             trusted: self.scrub.progress().trusted,
         }
     }

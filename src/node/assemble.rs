@@ -14,7 +14,7 @@ use crate::maintenance::reclaim;
 use crate::maintenance::watch::LagObserver;
 use crate::model::errors::RegionError;
 use crate::node::bootstrap::{Joined, join_region};
-use crate::node::peers::{peer_regions, stored_pauses};
+use crate::node::peers::stored_pauses;
 use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
 use crate::node::wiring;
@@ -23,7 +23,7 @@ use crate::node::wiring::handles::{HandleParts, Handles};
 use crate::node::wiring::metrics::MetricsHook;
 use crate::partition::PartitionHandle;
 use crate::peers::Peers;
-use crate::ports::clock::{Clock, ClusterClock};
+use crate::ports::clock::Clock;
 use crate::ports::link::{CredentialsFn, Network};
 use crate::region::GroupTasks;
 use crate::storage::Identity;
@@ -107,9 +107,8 @@ impl Assembly {
         let joined = join_region(cluster, identity, &ports).await?;
         let handles = Arc::new(load_handles(cluster, identity, &ports, &joined)?);
         let partitions = wiring::partition::start(&handles, &subtrees.partitions).await?;
-        let shippers =
-            wiring::replication::start_shippers(&handles, &partitions, &subtrees.replication).await?;
         wiring::maintenance::start_retention(&handles, &cluster.storage, &partitions, &subtrees.maintenance);
+        let shippers = Arc::default();
 
         let groups = wiring::region::build(
             cluster,
@@ -136,7 +135,15 @@ impl Assembly {
         if let Some(groups) = &groups {
             groups.start(&joined.service).await;
         }
-        wiring::replication::connect_regions(&joined.peers, &joined.fenced, &handles, &partitions, shippers);
+        wiring::replication::connect_regions(
+            &joined.peers,
+            &joined.fenced,
+            &handles,
+            &partitions,
+            shippers,
+            &subtrees.replication,
+        )
+        .await?;
         wiring::coordinator::start(&handles, &coordinator, &subtrees.coordinator);
         wiring::replication::resyncer(&handles, &partitions, ports.start_empty).start(&subtrees.maintenance);
         wiring::maintenance::start_health_watch(&handles, hooks.lag, &subtrees.health);
@@ -246,16 +253,13 @@ fn load_handles(
     ports: &NodePorts,
     joined: &Joined,
 ) -> Result<Handles, StartError> {
-    let clock = Arc::new(ClusterClock::new(
-        Arc::clone(&ports.clock),
-        cluster.clock.max_clock_drift,
-    ));
+    let clock = Arc::clone(&joined.clock);
     let started_at = clock.tick();
     // Finish interrupted snapshot installs and replica drops before reading any data.
     finish_installs(ports.store.as_ref(), cluster.partitions)?;
     finish_drops(ports.store.as_ref(), cluster.partitions)?;
     let paused = stored_pauses(ports.store.as_ref(), identity.node)?;
-    let peers = peer_regions(cluster, &identity.region, &paused, started_at);
+    let peers = Arc::clone(&joined.regions.peers);
     // A multi-node region takes its incarnation from the Raft term instead (decision 0046).
     let is_confirmed = joined.membership.is_some() || peers.is_empty() || ports.is_replica_id_confirmed;
     Ok(Handles::new(HandleParts {

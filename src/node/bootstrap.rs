@@ -16,10 +16,12 @@ use crate::model::consensus::{
 };
 use crate::model::ids::{Incarnation, NodeId};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
+use crate::node::peers::load_regions;
 use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
 use crate::peers::fencing::Fencing;
-use crate::peers::{PeerSet, Peers};
+use crate::peers::{Handshaker, Peers};
+use crate::ports::clock::ClusterClock;
 use crate::ports::link::DialTarget;
 use crate::ports::store::{Durability, Family, Store, WriteSet, commit};
 use crate::region::bootstrap::{BootstrapParts, bootstrap_region};
@@ -28,6 +30,7 @@ use crate::storage::partition::{ReadError, is_synced, set_all_synced};
 use crate::storage::{IDENTITY_KEY, Identity};
 use crate::topology::fenced_nodes::FencedNodes;
 use crate::topology::node_table::NodeTable;
+use crate::topology::region_table::RegionTable;
 use crate::wire::bootstrap::{decode_bootstrap, encode_bootstrap};
 use crate::wire::keys::{meta, raft};
 use crate::wire::messages::{Introduction, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
@@ -39,6 +42,8 @@ use crate::wire::raft::{
 pub(super) struct Joined {
     /// Connections to the region's other nodes. Empty in a single-node region.
     pub(super) peers: Peers,
+    pub(super) regions: Arc<RegionTable>,
+    pub(super) clock: Arc<ClusterClock>,
     /// Observed status of the region's other nodes.
     pub(super) nodes: Arc<NodeTable>,
     /// The nodes that were declared lost.
@@ -69,30 +74,28 @@ pub(super) async fn join_region(
         stored = convert_to_multi_node(identity, ports).await?;
     }
     let is_single_node = targets.is_empty() && matches!(stored, BootstrapState::NoRecord(_));
-    let has_resync_marker = ports
-        .store
-        .get(Family::Meta, &meta::synced(REGION_GROUP.first))?
-        .is_some();
-    // Only other regions can determine whether this region is new or has lost its disks, so mark
-    // all partitions for resync (decision 0027). A node that joins later receives the actual resync
-    // state from its region.
-    let is_new = !has_data && matches!(stored, BootstrapState::NoRecord(_));
-    if is_new && (!is_single_node || (!has_resync_marker && cluster.regions().len() > 1)) {
-        let markers = set_all_synced(cluster.partitions, false);
-        commit(ports.committer.as_ref(), markers, Durability::Synced).await?;
+    if !has_data && matches!(stored, BootstrapState::NoRecord(_)) {
+        mark_for_resync(cluster, ports, is_single_node).await?;
     }
 
+    let cluster_clock = Arc::new(ClusterClock::new(
+        Arc::clone(&ports.clock),
+        cluster.clock.max_clock_drift,
+    ));
+    let regions = load_regions(cluster, identity, ports, &cluster_clock).await?;
     let local = introduction(identity, ports);
     let (boot_id, member) = (local.boot_id, local.member());
     let (clock, entropy) = (Arc::clone(&ports.clock), Arc::clone(&ports.entropy));
     let (service, requests) = RegionPeers::open(Arc::clone(&clock), Arc::clone(&nodes), identity.partitions);
     let fenced = Arc::new(FencedNodes::load(identity.region, member, ports.database())?);
-    let intra_region = PeerSet {
-        targets,
-        service: Fencing::wrap(Arc::clone(&service), &fenced),
+    let handshaker = Handshaker {
+        local,
+        local_peers: targets,
+        regions: Some(Arc::clone(&regions)),
     };
+    let intra_region = Fencing::wrap(Arc::clone(&service), &fenced);
     let (network, supervisor) = (Arc::clone(&ports.network), ports.supervisor.subtree("peers"));
-    let peers = Peers::start(local, clock, entropy, network, intra_region, supervisor);
+    let peers = Peers::start(handshaker, clock, entropy, network, intra_region, supervisor);
     let (mut incarnation, mut membership) = (identity.incarnation, None);
     if !is_single_node {
         peers.accept();
@@ -110,6 +113,8 @@ pub(super) async fn join_region(
     }
     Ok(Joined {
         peers,
+        regions,
+        clock: cluster_clock,
         nodes,
         fenced,
         service,
@@ -117,6 +122,23 @@ pub(super) async fn join_region(
         membership,
         boot_id,
     })
+}
+
+/// Marks all partitions of an empty node for resync, because only other regions can determine
+/// whether this region is new or has lost its disks (decision 0027). A node that joins later
+/// receives the actual resync state from its region.
+async fn mark_for_resync(
+    cluster: &ClusterConfig,
+    ports: &NodePorts,
+    is_single_node: bool,
+) -> Result<(), StartError> {
+    let marker = ports.store.get(Family::Meta, &meta::synced(REGION_GROUP.first))?;
+    let is_first_start = marker.is_none() && ports.store.get(Family::Meta, &meta::region_list())?.is_none();
+    if !is_single_node || (is_first_start && cluster.regions().len() > 1) {
+        let markers = set_all_synced(cluster.partitions, false);
+        commit(ports.committer.as_ref(), markers, Durability::Synced).await?;
+    }
+    Ok(())
 }
 
 fn introduction(identity: &Identity, ports: &NodePorts) -> Introduction {
@@ -131,6 +153,7 @@ fn introduction(identity: &Identity, ports: &NodePorts) -> Introduction {
         incarnation: identity.incarnation,
         boot_id: ports.entropy.next_u64(),
         auth_key: ports.access.auth_key_fingerprint(),
+        regions: None,
     }
 }
 
@@ -220,12 +243,12 @@ async fn convert_to_multi_node(identity: &Identity, ports: &NodePorts) -> Result
     Ok(state)
 }
 
-/// Returns whether the store contains anything besides the node identity, bootstrap state, fenced
-/// nodes and resync markers.
+/// Returns whether the store contains anything besides the node identity, bootstrap state, region
+/// list, fenced nodes and resync markers.
 fn holds_data(store: &dyn Store) -> Result<bool, StartError> {
-    let (bootstrap, fenced) = (meta::bootstrap(), meta::fenced());
-    let node_keys =
-        BTreeSet::from([IDENTITY_KEY, &bootstrap[..], &fenced[..]].map(|key| (Family::Meta, key)));
+    let (bootstrap, regions, fenced) = (meta::bootstrap(), meta::region_list(), meta::fenced());
+    let node_keys = [IDENTITY_KEY, &bootstrap[..], &regions[..], &fenced[..]];
+    let node_keys = BTreeSet::from(node_keys.map(|key| (Family::Meta, key)));
     let mut found = false;
     for family in Family::ALL {
         // 64 bytes of 0xff sort after every key, because keys start with a tag, a partition number

@@ -1,4 +1,4 @@
-//! Builds the peer regions from the configuration and the persisted link pauses.
+//! Loads the region list and the link pauses at startup.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -7,38 +7,62 @@ use std::sync::Arc;
 use crate::config::{ClusterConfig, NodeConfig, RegionConfig};
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::pauses::{LinkPause, LinkPauses};
-use crate::model::tick::Tick;
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::region_list::{NodeAddress, RegionList};
+use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
-use crate::ports::link::DialTarget;
-use crate::ports::store::{Family, Store};
-use crate::storage::partition::ReadError;
-use crate::topology::peer_region::{LinkSettings, PeerRegion};
+use crate::ports::clock::ClusterClock;
+use crate::ports::store::{Durability, Family, Store, WriteSet, commit};
+use crate::storage::Identity;
+use crate::storage::partition::{ReadError, is_synced};
+use crate::topology::peer_node::PeerNode;
+use crate::topology::region_table::{RegionTable, RegionTableParts};
 use crate::wire::keys::meta;
 use crate::wire::pauses::decode_pause;
+use crate::wire::region_list::{decode_region_list, encode_region_list};
 
-/// Returns the peer regions in configuration order, each with a link to every one of its nodes.
-pub(super) fn peer_regions(
+/// Loads the stored region list, or creates a list from `regions.toml` on a new node.
+///
+/// The file can replace a stored list only while the list is provisional and the node has never
+/// been able to serve a request.
+pub(super) async fn load_regions(
     cluster: &ClusterConfig,
-    local: &RegionId,
-    paused: &LinkPauses,
-    started_at: Tick,
-) -> Vec<Arc<PeerRegion>> {
-    let heartbeat_ms = cluster.replication.heartbeat_interval.as_millis();
-    let peer = |region: &RegionConfig| {
-        let target = |node: &NodeConfig| DialTarget {
-            region: region.id,
-            node: node.id,
-            address: node.quic.to_string(),
-        };
-        let settings = LinkSettings {
-            partitions: cluster.partitions,
-            heartbeat_ms: u64::try_from(heartbeat_ms).unwrap_or(u64::MAX),
-            is_paused: paused.is_paused(&region.id),
-        };
-        let nodes = region.nodes().iter().map(target).collect();
-        Arc::new(PeerRegion::new(region.id, nodes, settings, started_at))
+    identity: &Identity,
+    ports: &NodePorts,
+    clock: &Arc<ClusterClock>,
+) -> Result<Arc<RegionTable>, StartError> {
+    let address = |node: &NodeConfig| NodeAddress {
+        node: node.id,
+        address: node.quic.to_string(),
     };
-    cluster.peers_of(local).map(peer).collect()
+    let nodes = |region: &RegionConfig| (region.id, region.nodes().iter().map(address).collect::<Vec<_>>());
+    let configured = || cluster.regions().iter().map(nodes);
+    let stored = ports.store.get(Family::Meta, &meta::region_list())?;
+    let stored = stored.map(|bytes| decode_region_list(&bytes)).transpose();
+    let stored = stored.map_err(ReadError::from)?;
+    let can_serve = is_synced(ports.store.as_ref(), SYSTEM_PARTITION)?;
+    let list = match stored.clone() {
+        Some(list) if can_serve || !list.is_provisional() => list.recorded(),
+        None if can_serve => RegionList::provisional(configured()).recorded(),
+        _ => RegionList::provisional(configured()),
+    };
+    if stored.as_ref() != Some(&list) {
+        let mut set = WriteSet::new();
+        set.put(Family::Meta, &meta::region_list(), &encode_region_list(&list));
+        commit(ports.committer.as_ref(), set, Durability::Synced).await?;
+    }
+    let parts = RegionTableParts {
+        local: PeerNode {
+            region: identity.region,
+            node: identity.node,
+        },
+        configured: configured().collect(),
+        partitions: cluster.partitions,
+        heartbeat_interval: cluster.replication.heartbeat_interval,
+        clock: Arc::clone(clock),
+        database: ports.database(),
+    };
+    Ok(Arc::new(RegionTable::new(list, parts)))
 }
 
 /// Loads the persisted pause state of the link to each region.
@@ -58,6 +82,9 @@ pub(super) fn stored_pauses(store: &dyn Store, local: NodeId) -> Result<LinkPaus
 mod tests {
     use super::*;
     use crate::model::hlc::WallTime;
+    use crate::node::kit;
+    use crate::storage::MemoryStore;
+    use crate::wire::pauses::encode_pause;
 
     const THREE_REGIONS: &str = r#"
         cluster = "test"
@@ -72,14 +99,32 @@ mod tests {
         node = [{ id = "south-1", http = "e:1", quic = "e:2" }]
     "#;
 
-    #[test]
-    fn links_to_every_remote_node_and_pauses_by_region() {
+    #[tokio::test]
+    async fn links_to_every_remote_node_and_pauses_by_region() {
         let cluster = ClusterConfig::parse("regions.toml", THREE_REGIONS).unwrap();
         let mut paused = LinkPauses::default();
         let (east, local) = ("east".parse().unwrap(), "west-1".parse().unwrap());
-        paused.decide(east, true, WallTime::from_millis(1), local);
-        let peers = peer_regions(&cluster, &"west".parse().unwrap(), &paused, Tick::default());
-        let links: Vec<String> = peers
+        let pause = paused.decide(east, true, WallTime::from_millis(1), local);
+        let ports = kit::ports_on(&Arc::new(MemoryStore::new()));
+        let mut set = WriteSet::new();
+        set.put(Family::Meta, &meta::paused_link(&east), &encode_pause(&pause));
+        ports.store.write(&[set], Durability::Synced).unwrap();
+        let expected = crate::storage::ExpectedIdentity {
+            cluster: cluster.cluster,
+            region: "west".parse().unwrap(),
+            node: local,
+            partitions: cluster.partitions,
+            now: WallTime::from_millis(1),
+        };
+        let identity =
+            crate::storage::check_or_create(&MemoryStore::new(), "memory".as_ref(), &expected).unwrap();
+        let clock = Arc::new(ClusterClock::new(
+            Arc::clone(&ports.clock),
+            std::time::Duration::ZERO,
+        ));
+        let regions = load_regions(&cluster, &identity, &ports, &clock).await.unwrap();
+        let links: Vec<String> = regions
+            .peers
             .iter()
             .flat_map(|peer| peer.links())
             .map(|link| {

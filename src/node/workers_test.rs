@@ -53,6 +53,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("peers/listener", Task, true, Nothing),
     ("peers/dialer", Task, false, Peers),
     ("partitions/partition", Actor, false, Nothing),
+    ("replication/links", Task, false, Nothing),
     ("replication/shipper", Actor, false, Peers),
     ("raft/tick", Worker, true, Raft),
     ("raft/group", Actor, false, Raft),

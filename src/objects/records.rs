@@ -99,13 +99,13 @@ impl RecordExecutor {
     }
 
     async fn wait_for_regions(&self, partition: PartitionId, chunks: &[ChunkId]) {
-        let peers = &self.peers;
-        let waits = peers
+        let epoch = self.peers.current();
+        let waits = epoch
+            .voters()
             .iter()
             .map(|peer| self.wait_for_region(peer, partition, chunks));
         let mut waits: FuturesUnordered<_> = waits.collect();
-        // The local region counts toward the majority.
-        for _ in 1..peers.majority() {
+        for _ in 0..epoch.remote_quorum() {
             waits.next().await;
         }
     }

@@ -45,7 +45,7 @@ impl PartitionEngine {
             hasher: RowHasher::default(),
             replication,
             blocked: None,
-            inbox: Inbox::for_peers(services.peer_region_count),
+            inbox: Inbox::for_peers(services.peers.len()),
             lanes: BTreeMap::new(),
             reported_lost: BTreeMap::new(),
             pending: VecDeque::new(),

@@ -84,6 +84,7 @@ impl PartitionEngine {
         let (local, count) = (self.replica(), self.services.identity.partitions);
         let checked = self.state.check_remote(local, count, &offered.commit);
         checked.map_err(poison)?;
+        self.inbox.set_peers(self.services.peers.len());
         let outcome = self.inbox.offer(&self.state.vector, offered, source, tick);
         match outcome.map_err(poison)? {
             OfferOutcome::Full => {

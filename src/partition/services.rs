@@ -16,13 +16,14 @@ use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
 
 /// The handles that the engines of all partitions on a node share.
 pub(crate) struct EngineServices {
     pub(crate) identity: NodeIdentity,
     /// This node's identity in the Raft groups. `None` in a single-node region.
     pub(crate) membership: Option<Arc<LocalMembership>>,
-    pub(crate) peer_region_count: usize,
+    pub(crate) peers: Arc<PeerRegions>,
 
     // Inputs for building and writing entries.
     pub(crate) clock: Arc<ClusterClock>,

@@ -16,7 +16,8 @@ use tokio::time::{sleep, timeout};
 use crate::peers::boot_ids::BootIds;
 use crate::peers::connection::PeerConnection;
 use crate::peers::error::ConnectionError;
-use crate::peers::handshake;
+use crate::peers::handshake::Handshaker;
+use crate::peers::region_lists;
 use crate::peers::service::PeerService;
 use crate::ports::clock::Clock;
 use crate::ports::entropy::Entropy;
@@ -48,8 +49,7 @@ const LOCAL_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Dials one node.
 pub(super) struct Dialer {
-    /// This node's handshake introduction.
-    pub(super) local: Introduction,
+    pub(super) handshaker: Arc<Handshaker>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) network: Arc<dyn Network>,
@@ -72,7 +72,7 @@ impl Drop for SessionGuard<'_> {
         self.connection.close(self.error.close_code(), &reason);
         if !self.error.is_local_close() {
             let PeerNode { region, node } = self.dialer.node();
-            tracing::warn!(local = %self.dialer.local.node, peer = %region, %node, error = %reason, "link to peer is down");
+            tracing::warn!(local = %self.dialer.handshaker.local.node, peer = %region, %node, error = %reason, "link to peer is down");
         }
         self.dialer.on_disconnected(&self.error, &reason);
     }
@@ -86,8 +86,8 @@ impl Dialer {
     /// Connects and reconnects until canceled. Connection errors are reported to the service and do
     /// not count as failures of the activity.
     pub(super) async fn run(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
-        let (local, PeerNode { region, node }) = (self.local.node, self.node());
-        let (max_ms, grace_period) = match region == self.local.region {
+        let (local, PeerNode { region, node }) = (self.handshaker.local.node, self.node());
+        let (max_ms, grace_period) = match region == self.handshaker.local.region {
             true => (BACKOFF_MS_MAX, DIAL_GRACE_PERIOD),
             false => (CROSS_REGION_BACKOFF_MS_MAX, CROSS_REGION_DIAL_GRACE_PERIOD),
         };
@@ -141,9 +141,8 @@ impl Dialer {
         &self,
         connected: Result<Arc<dyn Connection>, LinkError>,
     ) -> Result<(Arc<dyn Connection>, Stream, Introduction), ConnectionError> {
-        let (local, known) = (&self.local, std::slice::from_ref(&self.target));
         let connection = connected?;
-        match handshake::initiate(local, known, connection.as_ref()).await {
+        match self.handshaker.initiate(connection.as_ref()).await {
             Ok((control, remote)) => Ok((connection, control, remote)),
             Err(error) => {
                 let error = error.with_close_reason(connection.as_ref()).await;
@@ -171,6 +170,14 @@ impl Dialer {
                 }
             }
         };
+        let pushing_lists = async {
+            match (&self.handshaker.regions, &remote.regions) {
+                (Some(table), Some(list)) => {
+                    region_lists::push(table, connection.as_ref(), list.epoch()).await
+                }
+                _ => std::future::pending().await,
+            }
+        };
         let mut guard = SessionGuard {
             dialer: self,
             connection: Arc::clone(&connection),
@@ -185,6 +192,7 @@ impl Dialer {
             () = peer_restarted => Err(ConnectionError::Restarted),
             result = self.service.run_outbound(remote, &connection, control) => result,
             result = self.peer.run(&connection) => result,
+            never = pushing_lists => Ok(never),
         };
         let Err(error) = result;
         guard.error = error.with_close_reason(connection.as_ref()).await;

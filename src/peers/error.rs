@@ -55,6 +55,8 @@ pub(crate) enum ConnectionError {
     /// The peer restarted, and its new process dialed this node.
     #[error("the node restarted")]
     Restarted,
+    #[error("the region list has changed")]
+    RegionsChanged,
     #[error("the node is shutting down")]
     Stopping,
 }
@@ -63,7 +65,7 @@ impl ConnectionError {
     /// Returns the close code to send to the peer.
     pub(super) fn close_code(&self) -> CloseCode {
         match self {
-            Self::Handshake(_) | Self::LocalFenced => CloseCode::Rejected,
+            Self::Handshake(_) | Self::LocalFenced | Self::RegionsChanged => CloseCode::Rejected,
             Self::Fenced(_) => CloseCode::Fenced,
             Self::Paused(_) => CloseCode::Paused,
             Self::Decode(_)
@@ -144,11 +146,9 @@ pub(crate) enum HandshakeError {
          is also configured for another node"
     )]
     SelfConnection(NodeId),
-    #[error(
-        "{node} belongs to region {region}, which is not in this node's regions.toml: add the \
-         region or shut down that node"
-    )]
-    UnknownRegion { node: NodeId, region: RegionId },
+    /// The region list excludes one of the nodes, or the nodes have conflicting lists.
+    #[error("{0}")]
+    Membership(String),
     #[error("region {region} has no node {node} in this node's regions.toml")]
     UnknownNode { node: NodeId, region: RegionId },
 }

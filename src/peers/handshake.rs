@@ -1,59 +1,141 @@
 //! Connection handshake and peer validation. Every rejection carries a reason, which both sides
 //! log.
 
+use std::sync::Arc;
+
 use tokio::time::timeout;
 
+use crate::model::region_list::{Comparison, RegionList};
 use crate::peers::error::{ConnectionError, HANDSHAKE_TIMEOUT, HandshakeError};
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::link::{Connection, DialTarget, PeerIdentity, Stream};
 use crate::topology::peer_node::PeerNode;
+use crate::topology::region_table::RegionTable;
 use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 
-/// Performs the handshake on an outbound connection. Returns the control stream and the peer's
-/// introduction.
-pub(super) async fn initiate(
-    local: &Introduction,
-    known: &[DialTarget],
-    connection: &dyn Connection,
-) -> Result<(Stream, Introduction), ConnectionError> {
-    let mut control = open(connection, &Message::Hello(local.clone())).await?;
-    let response = timeout(HANDSHAKE_TIMEOUT, next(control.receiver.as_mut(), "a welcome")).await;
-    match response.map_err(|_| ConnectionError::TimedOut("welcome"))?? {
-        Message::Welcome(remote) => {
-            check(local, known, &remote, connection.peer())?;
-            Ok((control, remote))
+/// This node's side of every handshake.
+pub(crate) struct Handshaker {
+    pub(crate) local: Introduction,
+    /// The other nodes of the local region.
+    pub(crate) local_peers: Vec<DialTarget>,
+    /// Determines which nodes of other regions may connect. `None` only in tests of one region.
+    pub(crate) regions: Option<Arc<RegionTable>>,
+}
+
+impl Handshaker {
+    /// Returns this node's introduction with its current region list.
+    pub(super) fn introduction(&self) -> Introduction {
+        Introduction {
+            regions: self.regions.as_ref().map(|table| Arc::clone(table.peers.list())),
+            ..self.local.clone()
         }
-        other => Err(unexpected(&other, "a welcome")),
+    }
+
+    /// Performs the handshake on an outbound connection. Returns the control stream and the peer's
+    /// introduction.
+    pub(super) async fn initiate(
+        &self,
+        connection: &dyn Connection,
+    ) -> Result<(Stream, Introduction), ConnectionError> {
+        let mut control = open(connection, &Message::Hello(self.introduction())).await?;
+        let response = timeout(HANDSHAKE_TIMEOUT, next(control.receiver.as_mut(), "a welcome")).await;
+        match response.map_err(|_| ConnectionError::TimedOut("welcome"))?? {
+            Message::Welcome(remote) => {
+                self.admit(&remote, connection.peer())?;
+                Ok((control, remote))
+            }
+            Message::Regions(list) => {
+                let peer = PeerNode::from(connection.peer());
+                self.check_membership(peer, Some(&list))?;
+                // The peer ignored the list of this node.
+                let reason = list.exclusion(&self.local.region);
+                let reason =
+                    reason.unwrap_or_else(|| format!("{} follows the region list at {list}", peer.node));
+                Err(HandshakeError::Membership(reason).into())
+            }
+            other => Err(unexpected(&other, "a welcome")),
+        }
+    }
+
+    /// Receives and validates the hello on an inbound connection. Returns the control stream and
+    /// the peer's introduction. The caller must send the welcome.
+    pub(super) async fn accept(
+        &self,
+        connection: &dyn Connection,
+    ) -> Result<(Stream, Introduction), ConnectionError> {
+        let hello = async {
+            let mut control = connection.accept_stream().await?;
+            let message = next(control.receiver.as_mut(), "a hello").await?;
+            Ok::<_, ConnectionError>((control, message))
+        };
+        let hello = timeout(HANDSHAKE_TIMEOUT, hello).await;
+        let (mut control, remote) = match hello.map_err(|_| ConnectionError::TimedOut("hello"))?? {
+            (control, Message::Hello(remote)) => (control, remote),
+            (_, other) => return Err(unexpected(&other, "a hello")),
+        };
+        let admitted = self.admit(&remote, connection.peer());
+        if let (Err(HandshakeError::Membership(_)), Some(table)) = (&admitted, &self.regions) {
+            let list = Message::Regions(Arc::clone(table.peers.list()));
+            control.sender.send(list.encode()).await?;
+            // Closing the connection first could discard the list.
+            let _ = timeout(HANDSHAKE_TIMEOUT, connection.closed()).await;
+        }
+        admitted?;
+        Ok((control, remote))
+    }
+
+    fn admit(&self, remote: &Introduction, certificate: &PeerIdentity) -> Result<(), HandshakeError> {
+        check(&self.local, remote, certificate)?;
+        self.check_membership(PeerNode::from(certificate), remote.regions.as_ref())
+    }
+
+    /// Adopts the peer's region list if it is newer, then checks that both nodes are members.
+    fn check_membership(
+        &self,
+        peer: PeerNode,
+        remote: Option<&Arc<RegionList>>,
+    ) -> Result<(), HandshakeError> {
+        let PeerNode { region, node } = peer;
+        let is_local = region == self.local.region;
+        let unknown = Err(HandshakeError::UnknownNode { node, region });
+        if is_local && !self.local_peers.iter().any(|target| target.node == node) {
+            return unknown;
+        }
+        let Some(table) = &self.regions else {
+            return if is_local { Ok(()) } else { unknown };
+        };
+        if let Some(remote) = remote {
+            table.offer(peer, remote);
+        }
+        let list = table.peers.list();
+        let is_fenced = !is_local && list.state(&region).is_some_and(|state| !state.is_linked());
+        if let Some(remote) =
+            remote.filter(|remote| !is_fenced && list.compare(remote) == Comparison::Conflicting)
+        {
+            return Err(HandshakeError::Membership(format!(
+                "{node} has the region list at {remote}, which conflicts with {list} on {}: a new \
+                 cluster needs the same regions in every regions.toml, and a new region must start \
+                 with empty data directories",
+                self.local.node
+            )));
+        }
+        if is_local {
+            return Ok(());
+        }
+        match list
+            .exclusion(&region)
+            .or_else(|| list.exclusion(&self.local.region))
+        {
+            Some(reason) => Err(HandshakeError::Membership(reason)),
+            None if table.peers.link(&peer).is_some() => Ok(()),
+            None => unknown,
+        }
     }
 }
 
-/// Receives and validates the hello on an inbound connection. Returns the control stream and the
-/// peer's introduction. The caller must send the welcome.
-pub(super) async fn accept(
-    local: &Introduction,
-    known: &[DialTarget],
-    connection: &dyn Connection,
-) -> Result<(Stream, Introduction), ConnectionError> {
-    let hello = async {
-        let mut control = connection.accept_stream().await?;
-        let message = next(control.receiver.as_mut(), "a hello").await?;
-        Ok::<_, ConnectionError>((control, message))
-    };
-    let hello = timeout(HANDSHAKE_TIMEOUT, hello).await;
-    match hello.map_err(|_| ConnectionError::TimedOut("hello"))?? {
-        (control, Message::Hello(remote)) => {
-            check(local, known, &remote, connection.peer())?;
-            Ok((control, remote))
-        }
-        (_, other) => Err(unexpected(&other, "a hello")),
-    }
-}
-
-/// Checks that a peer matches its certificate, is compatible with this node and is listed in
-/// `known`.
+/// Checks that a peer matches its certificate and is compatible with this node.
 fn check(
     local: &Introduction,
-    known: &[DialTarget],
     remote: &Introduction,
     certificate: &PeerIdentity,
 ) -> Result<(), HandshakeError> {
@@ -84,14 +166,6 @@ fn check(
     if (region, node) == (local.region, local.node) {
         return Err(HandshakeError::SelfConnection(node));
     }
-    if region != local.region && !known.iter().any(|target| target.region == region) {
-        return Err(HandshakeError::UnknownRegion { node, region });
-    }
-    // Match the region too: a node that moved to another region is a different peer.
-    let is_known = |target: &DialTarget| (target.region, target.node) == (region, node);
-    if !known.iter().any(is_known) {
-        return Err(HandshakeError::UnknownNode { node, region });
-    }
     Ok(())
 }
 
@@ -111,12 +185,17 @@ mod tests {
             certificate_expires: std::time::SystemTime::UNIX_EPOCH,
         };
         change(&mut remote, &mut certificate);
-        let known = [("eu", "eu-2"), ("ap", "ap-1")].map(|(region, node)| DialTarget {
+        let known = [("eu", "eu-2")].map(|(region, node)| DialTarget {
             region: region.parse().unwrap(),
             node: node.parse().unwrap(),
             address: String::new(),
         });
-        let checked = check(&introduction("eu-1"), &known, &remote, &certificate);
+        let handshaker = Handshaker {
+            local: introduction("eu-1"),
+            local_peers: known.into(),
+            regions: None,
+        };
+        let checked = handshaker.admit(&remote, &certificate);
         checked.err().map(|error| error.to_string())
     }
 

@@ -16,7 +16,7 @@ use crate::model::limits;
 use crate::peers::connection::PeerConnection;
 use crate::peers::error::{ConnectionError, HandlerError};
 use crate::peers::streams::{next, unexpected};
-use crate::peers::{PeerConnections, PeerService, PeerSet, Peers, query};
+use crate::peers::{Handshaker, PeerConnections, PeerService, Peers, query};
 use crate::ports::clock::SystemClock;
 use crate::ports::entropy::{Entropy as _, SystemEntropy};
 use crate::ports::error_chain;
@@ -51,6 +51,7 @@ pub(crate) fn introduction(node: &str) -> Introduction {
         incarnation: Incarnation(7),
         boot_id: 1,
         auth_key: None,
+        regions: None,
     }
 }
 
@@ -224,20 +225,21 @@ impl Region {
             node: node_id(node),
             address: "resolved at dial time".to_owned(),
         });
-        let local_peers = PeerSet {
-            targets: targets.collect(),
-            service: Arc::<TestService>::clone(&service),
-        };
-        let clock = Arc::new(SystemClock::default());
-        let peers = Peers::start(
-            Introduction {
+        let handshaker = Handshaker {
+            local: Introduction {
                 boot_id: SystemEntropy.next_u64(),
                 ..introduction(node)
             },
+            local_peers: targets.collect(),
+            regions: None,
+        };
+        let clock = Arc::new(SystemClock::default());
+        let peers = Peers::start(
+            handshaker,
             clock,
             Arc::new(SystemEntropy),
             Arc::clone(&network),
-            local_peers,
+            Arc::<TestService>::clone(&service),
             Supervisor::root(node),
         );
         // No spawned task has run yet.

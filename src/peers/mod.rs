@@ -10,6 +10,7 @@
 //!   large bodies.
 //! - `query::send_request`: a query with a potentially large response, on a dedicated stream.
 //! - `fetch_rows`, `serve_rows`: partition digests and rows, for anti-entropy and resync.
+//! - `region_lists`: the region list, which every connection keeps up to date.
 //! - `streams::open`: a stream for anything else, such as commits.
 //!
 //! Connections within a region start first, because the region bootstraps over them. Cross-region
@@ -24,6 +25,7 @@ pub(crate) mod fetch_rows;
 mod handshake;
 mod local_peers;
 pub(crate) mod query;
+pub(crate) mod region_lists;
 pub mod request_handler;
 mod responses;
 mod serve;
@@ -47,72 +49,97 @@ use crate::ports::clock::Clock;
 use crate::ports::entropy::Entropy;
 use crate::ports::link::{DialTarget, Network};
 use crate::supervision::{Spec, Supervisor};
-use crate::wire::messages::Introduction;
 
 pub(crate) use error::{CallError, HANDSHAKE_TIMEOUT};
+pub(crate) use handshake::Handshaker;
 pub(crate) use local_peers::PeerConnections;
-pub(crate) use service::{PeerService, PeerSet};
+pub(crate) use service::PeerService;
 
-/// All connections of one node. Dropping it stops dialing and accepting.
-pub(crate) struct Peers {
+/// Starts dialers. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Dialers {
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
     listener: Arc<Listener>,
+}
+
+impl Dialers {
+    /// Starts a dialer for each target. The returned handles remain valid across dialer restarts.
+    pub(crate) fn start<'a>(
+        &self,
+        targets: impl IntoIterator<Item = &'a DialTarget>,
+        service: &Arc<dyn PeerService>,
+        supervisor: &Supervisor,
+    ) -> PeerConnections {
+        let dial = |target: &DialTarget| {
+            let peer = Arc::new(PeerConnection::new(target.node));
+            let dialer = Arc::new(Dialer {
+                handshaker: Arc::clone(&self.listener.handshaker),
+                clock: Arc::clone(&self.clock),
+                entropy: Arc::clone(&self.entropy),
+                network: Arc::clone(&self.listener.network),
+                boot_ids: Arc::clone(&self.listener.boot_ids),
+                service: Arc::clone(service),
+                target: target.clone(),
+                peer: Arc::clone(&peer),
+            });
+            let spec = Spec::new("dialer").key(target.node);
+            supervisor.spawn_task(spec, dialer, Dialer::run);
+            (target.node, peer)
+        };
+        PeerConnections(Arc::new(targets.into_iter().map(dial).collect()))
+    }
+}
+
+/// All connections of one node. Dropping it stops dialing and accepting.
+pub(crate) struct Peers {
+    dialers: Dialers,
     listening: Once,
     local_peers: PeerConnections,
     supervisor: Supervisor,
 }
 
 impl Peers {
-    /// Starts connecting to the other nodes in the local region, reconnecting as needed. The
-    /// dialers and the listener run under `supervisor`.
+    /// Starts connecting to the other nodes in the local region, reconnecting as needed. `service`
+    /// handles those connections. The dialers and the listener run under `supervisor`.
     pub(crate) fn start(
-        local: Introduction,
+        handshaker: Handshaker,
         clock: Arc<dyn Clock>,
         entropy: Arc<dyn Entropy>,
         network: Arc<dyn Network>,
-        local_peers: PeerSet,
+        service: Arc<dyn PeerService>,
         supervisor: Supervisor,
     ) -> Self {
         let listener = Arc::new(Listener {
-            local,
+            handshaker: Arc::new(handshaker),
             network,
             boot_ids: Arc::default(),
-            local_peers,
-            remote_peers: OnceLock::new(),
+            local_service: service,
+            remote_service: OnceLock::new(),
             rejections: Mutex::default(),
         });
-        let mut peers = Self {
+        let dialers = Dialers {
             clock,
             entropy,
             listener,
-            listening: Once::new(),
-            local_peers: PeerConnections(Arc::default()),
-            supervisor,
         };
-        peers.local_peers = peers.dial(&peers.listener.local_peers);
-        peers
+        let listener = &dialers.listener;
+        let local_peers = dialers.start(
+            &listener.handshaker.local_peers,
+            &listener.local_service,
+            &supervisor,
+        );
+        Self {
+            dialers,
+            listening: Once::new(),
+            local_peers,
+            supervisor,
+        }
     }
 
-    /// Starts a dialer for each peer. The returned handles remain valid across dialer restarts.
-    fn dial(&self, peer_set: &PeerSet) -> PeerConnections {
-        let dial = |target: &DialTarget| {
-            let peer = Arc::new(PeerConnection::new(target.node));
-            let dialer = Arc::new(Dialer {
-                local: self.listener.local.clone(),
-                clock: Arc::clone(&self.clock),
-                entropy: Arc::clone(&self.entropy),
-                network: Arc::clone(&self.listener.network),
-                boot_ids: Arc::clone(&self.listener.boot_ids),
-                service: Arc::clone(&peer_set.service),
-                target: target.clone(),
-                peer: Arc::clone(&peer),
-            });
-            let spec = Spec::new("dialer").key(target.node);
-            self.supervisor.spawn_task(spec, dialer, Dialer::run);
-            (target.node, peer)
-        };
-        PeerConnections(Arc::new(peer_set.targets.iter().map(dial).collect()))
+    /// Returns the means to dial remote regions, and a subtree for those dialers.
+    pub(crate) fn remote_dialers(&self) -> (Dialers, Supervisor) {
+        (self.dialers.clone(), self.supervisor.unnamed_subtree())
     }
 
     /// Returns the connections to the other nodes in the local region.
@@ -123,15 +150,17 @@ impl Peers {
     /// Starts accepting inbound connections. Idempotent.
     pub(crate) fn accept(&self) {
         self.listening.call_once(|| {
-            let (spec, listener) = (Spec::new("listener").critical(), Arc::clone(&self.listener));
+            let (spec, listener) = (
+                Spec::new("listener").critical(),
+                Arc::clone(&self.dialers.listener),
+            );
             self.supervisor.spawn_task(spec, listener, Listener::run);
         });
     }
 
-    /// Starts dialing and accepting nodes in remote regions. Must be called only once.
-    pub(crate) fn connect_regions(&self, remote_peers: PeerSet) {
-        self.dial(&remote_peers);
-        let _ = self.listener.remote_peers.set(remote_peers);
+    /// Starts accepting nodes in remote regions. Must be called only once.
+    pub(crate) fn accept_regions(&self, service: Arc<dyn PeerService>) {
+        let _ = self.dialers.listener.remote_service.set(service);
         self.accept();
     }
 

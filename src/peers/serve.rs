@@ -12,23 +12,24 @@ use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::peers::boot_ids::BootIds;
 use crate::peers::error::ConnectionError;
+use crate::peers::handshake::Handshaker;
 use crate::peers::responses::Responder;
-use crate::peers::{PeerSet, handshake};
+use crate::peers::{PeerService, region_lists};
 use crate::ports::error_chain;
 use crate::ports::link::{CloseCode, Connection, LinkError, Network, Stream};
 use crate::supervision::{Activity, Failure};
 use crate::topology::peer_node::PeerNode;
+use crate::topology::region_table::RegionTable;
 use crate::wire::messages::{Introduction, Message};
 
 /// Accepts and serves the connections of configured peers.
 pub(super) struct Listener {
-    /// This node's handshake introduction.
-    pub(super) local: Introduction,
+    pub(super) handshaker: Arc<Handshaker>,
     pub(super) network: Arc<dyn Network>,
     pub(super) boot_ids: Arc<BootIds>,
-    pub(super) local_peers: PeerSet,
-    /// Peers in remote regions. Set once this node has loaded its partitions.
-    pub(super) remote_peers: OnceLock<PeerSet>,
+    pub(super) local_service: Arc<dyn PeerService>,
+    /// Serves remote regions. Set once this node has loaded its partitions.
+    pub(super) remote_service: OnceLock<Arc<dyn PeerService>>,
     /// Last logged rejection reason per node, for at most [`limits::NODES_PER_REGION_MAX`] nodes.
     pub(super) rejections: Mutex<BTreeMap<NodeId, String>>,
 }
@@ -47,25 +48,25 @@ impl Listener {
     async fn serve(self: Arc<Self>, connection: Arc<dyn Connection>) {
         let peer = PeerNode::from(connection.peer());
         let PeerNode { region, node } = peer;
-        let peer_set = match region == self.local.region {
-            true => Some(&self.local_peers),
-            false => self.remote_peers.get(),
+        let service = match region == self.handshaker.local.region {
+            true => Some(&self.local_service),
+            false => self.remote_service.get(),
         };
-        let Some(peer_set) = peer_set else {
+        let Some(service) = service else {
             let reason = "this node is waiting for its region to bootstrap; try again";
             return connection.close(CloseCode::Done, reason);
         };
-        let Err(error) = self.serve_with(peer_set, &peer, &connection).await;
+        let Err(error) = self.serve_with(service, &peer, &connection).await;
         let error = error.with_close_reason(connection.as_ref()).await;
         let failure_text = error_chain(&error);
         connection.close(error.close_code(), &failure_text);
-        let local = self.local.node;
+        let local = self.handshaker.local.node;
         // A peer that closes the connection logs the reason itself.
         if error.is_local_close() || matches!(error, ConnectionError::Link(LinkError::ClosedByPeer { .. })) {
             tracing::debug!(%local, peer = %region, %node, error = %failure_text, "link from peer closed");
             return;
         }
-        peer_set.service.on_inbound_error(&peer, &failure_text);
+        service.on_inbound_error(&peer, &failure_text);
         if self.record_rejection(node, &failure_text) {
             tracing::warn!(%local, peer = %region, %node, error = %failure_text, "link from peer ended");
         }
@@ -73,28 +74,28 @@ impl Listener {
 
     async fn serve_with(
         &self,
-        peer_set: &PeerSet,
+        service: &Arc<dyn PeerService>,
         peer: &PeerNode,
         connection: &Arc<dyn Connection>,
     ) -> Result<Infallible, ConnectionError> {
-        let hello = handshake::accept(&self.local, &peer_set.targets, connection.as_ref()).await;
+        let hello = self.handshaker.accept(connection.as_ref()).await;
         let (mut control, remote) = hello?;
-        if peer_set.service.is_paused(peer) {
-            return Err(ConnectionError::Paused(self.local.region));
+        if service.is_paused(peer) {
+            return Err(ConnectionError::Paused(self.handshaker.local.region));
         }
-        let welcome = Message::Welcome(self.local.clone()).encode();
+        let welcome = Message::Welcome(self.handshaker.introduction()).encode();
         control.sender.send(welcome).await?;
         self.rejections.lock().remove(&peer.node);
         self.boot_ids.record(*peer, remote.boot_id);
 
         let remote = Arc::new(remote);
         let responder = Responder {
-            service: Arc::clone(&peer_set.service),
+            service: Arc::clone(service),
             from: peer.node,
-            partitions: self.local.partitions,
+            partitions: self.handshaker.local.partitions,
             permits: Arc::new(Semaphore::new(limits::CALL_SLOTS_MAX)),
         };
-        let mut control = peer_set.service.run_inbound(&remote, connection, control);
+        let mut control = service.run_inbound(&remote, connection, control);
         // Dropping the set aborts all stream tasks when the session ends.
         let mut streams = JoinSet::new();
         loop {
@@ -104,7 +105,8 @@ impl Listener {
                 biased;
                 result = &mut control => return result,
                 stream = connection.accept_stream() => {
-                    streams.spawn(serve_stream(responder.clone(), Arc::clone(&remote), stream?));
+                    let regions = self.handshaker.regions.clone();
+                    streams.spawn(serve_stream(responder.clone(), regions, Arc::clone(&remote), stream?));
                 }
                 Some(result) = streams.join_next() => match result {
                     Ok(result) => result?,
@@ -134,6 +136,7 @@ impl Listener {
 /// Dispatches a stream based on its first message.
 async fn serve_stream(
     responder: Responder,
+    regions: Option<Arc<RegionTable>>,
     remote: Arc<Introduction>,
     mut stream: Stream,
 ) -> Result<(), ConnectionError> {
@@ -144,9 +147,14 @@ async fn serve_stream(
         Ok(None) | Err(LinkError::Failed(_)) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
-    match Message::decode(&frame)? {
-        Message::Requests(first) => responder.serve(first, stream).await,
-        first => responder.service.serve(&remote, first, stream).await,
+    match (Message::decode(&frame)?, regions) {
+        (Message::Requests(first), _) => responder.serve(first, stream).await,
+        (Message::Regions(list), Some(table)) => {
+            let (region, node) = (remote.region, remote.node);
+            region_lists::respond(&table, PeerNode { region, node }, &list, stream).await;
+            Ok(())
+        }
+        (first, _) => responder.service.serve(&remote, first, stream).await,
     }
 }
 

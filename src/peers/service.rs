@@ -8,16 +8,9 @@ use bytes::Bytes;
 
 use crate::model::ids::{NodeId, PartitionId};
 use crate::peers::error::{ConnectionError, HandlerError};
-use crate::ports::link::{Connection, DialTarget, Stream};
+use crate::ports::link::{Connection, Stream};
 use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Introduction, Message};
-
-/// A set of peers handled by the same service.
-pub(crate) struct PeerSet {
-    /// The configured peers. No other node may connect.
-    pub(crate) targets: Vec<DialTarget>,
-    pub(crate) service: Arc<dyn PeerService>,
-}
 
 /// Handles the connections to a set of peers.
 ///

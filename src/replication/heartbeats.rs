@@ -19,7 +19,7 @@ use crate::peers::streams::{check_partitions_exist, next, unexpected};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Stream;
 use crate::replication::leading;
-use crate::replication::shipper::{ShipperHandle, ShipperMessage};
+use crate::replication::shipper::{ShipperMessage, Shippers};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::link::Link;
@@ -57,7 +57,7 @@ pub(crate) struct HeartbeatReceiver {
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) handles: Arc<[PartitionHandle]>,
-    pub(crate) shippers: Arc<[ShipperHandle]>,
+    pub(crate) shippers: Arc<Shippers>,
 }
 
 impl HeartbeatReceiver {
@@ -121,7 +121,7 @@ impl HeartbeatReceiver {
         // Update the link before notifying the shipper, which reads it.
         let has_moved = peer.link.set_leads(Arc::clone(&leads));
         let node = peer.link.peer();
-        if let Some(shipper) = self.shippers.iter().find(|shipper| shipper.peer() == node) {
+        if let Some(shipper) = self.shippers.get(&node) {
             shipper.send(ShipperMessage::PeerAdvanced(vectors.clone()));
         }
         if has_moved {
@@ -181,12 +181,8 @@ impl HeartbeatReceiver {
     /// Notifies the shippers for `region` that its leaders changed, so that they reassign
     /// partitions.
     pub(super) fn leaders_changed(&self, region: &PeerRegion) {
-        let region = region.region();
-        for shipper in self
-            .shippers
-            .iter()
-            .filter(|shipper| shipper.peer().region == region)
-        {
+        let links = region.links().iter();
+        for shipper in links.filter_map(|link| self.shippers.get(&link.peer())) {
             shipper.send(ShipperMessage::LeadersChanged);
         }
     }

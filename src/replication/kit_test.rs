@@ -33,7 +33,7 @@ use crate::ports::link::{DialTarget, Stream};
 use crate::ports::store::{Committer, Completion, Durability, WriteSet};
 use crate::replication::heartbeats::Peer;
 use crate::replication::links::Links;
-use crate::replication::shipper::{ShipperHandle, ShipperMessage};
+use crate::replication::shipper::{ShipperHandle, ShipperMessage, Shippers};
 use crate::storage::partition::{EntryBuilder, StoredRows, load};
 use crate::storage::{Database, MemoryChunks, MemoryStore};
 use crate::supervision::{Activity, Failure, Registry, Spec, Supervised, Supervisor};
@@ -42,6 +42,7 @@ use crate::topology::group_table::{GroupTable, GroupView};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::node_table::NodeTable;
 use crate::topology::peer_region::{LinkSettings, PeerRegion};
+use crate::topology::peer_regions::PeerRegions;
 use crate::wire::messages::Message;
 
 pub(crate) use crate::model::samples_test::dot;
@@ -185,6 +186,18 @@ impl TestNode {
         let chunks = MemoryChunks::open(Arc::default(), Arc::<ManualClock>::clone(&clock));
         let peers = peer_regions.iter();
         let peers = peers.map(|(region, nodes)| peer_region(region.parse().unwrap(), *nodes, partitions));
+        let cluster_clock = Arc::new(ClusterClock::new(
+            Arc::<ManualClock>::clone(&clock),
+            Duration::ZERO,
+        ));
+        // Long enough that no periodic heartbeat fires during a test.
+        let heartbeat_interval = Duration::from_secs(3600);
+        let peers = PeerRegions::all_active(
+            identity.region,
+            peers.collect(),
+            heartbeat_interval,
+            Arc::clone(&cluster_clock),
+        );
         let parts = HandleParts {
             identity,
             started_at: Tick::default(),
@@ -193,10 +206,7 @@ impl TestNode {
             access: AccessRules::default(),
             audit: None,
             workers: Registry::default(),
-            clock: Arc::new(ClusterClock::new(
-                Arc::<ManualClock>::clone(&clock),
-                Duration::ZERO,
-            )),
+            clock: cluster_clock,
             entropy: Arc::new(SeededEntropy::new(1)),
             database: Database {
                 store,
@@ -208,12 +218,11 @@ impl TestNode {
                 batch_delay: Duration::from_millis(10),
                 batch_changes: 100,
                 lanes: 1,
-                // Long enough that no periodic heartbeat fires during a test.
-                heartbeat_interval: Duration::from_secs(3600),
+                heartbeat_interval,
                 compression_level: 1,
                 log_retention_bytes: u64::MAX,
             },
-            peers: peers.collect(),
+            peers: Arc::new(peers),
             pauses: LinkPauses::default(),
             health: HealthThresholds::default(),
             nodes: Arc::new(NodeTable::new([])),
@@ -226,12 +235,12 @@ impl TestNode {
             .map(|id| PartitionHandle::new(id, &handles.partitions));
         let queues: Arc<[PartitionHandle]> = queues.collect();
         let supervisor = Supervisor::root(identity.node);
-        let (mut shippers, mut shipping) = (Vec::new(), BTreeMap::new());
+        let (shippers, mut shipping) = (Shippers::default(), BTreeMap::new());
         for link in handles.peers.links() {
             let (recorder, recorded) = mpsc::unbounded_channel();
             let spec = Spec::new("probe").key(link.peer().node);
             let actor = supervisor.spawn_actor(spec, Probe(recorder)).await.unwrap();
-            shippers.push(ShipperHandle::new(link.peer(), actor));
+            shippers.insert(ShipperHandle::new(link.peer(), actor));
             shipping.insert(link.peer().node, recorded);
         }
         Self {

@@ -15,7 +15,7 @@ use crate::ports::link::{Connection, Stream};
 use crate::replication::heartbeats::{HeartbeatReceiver, Peer};
 use crate::replication::inbound::CommitReceiver;
 use crate::replication::queries::QueryServer;
-use crate::replication::shipper::{self, ShipperHandle, ShipperMessage};
+use crate::replication::shipper::{self, ShipperMessage, Shippers};
 use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::messages::{Introduction, Message};
@@ -24,7 +24,7 @@ use crate::wire::messages::{Introduction, Message};
 pub(crate) struct Links {
     pub(crate) region: RegionId,
     pub(crate) peers: Arc<PeerRegions>,
-    pub(crate) shippers: Arc<[ShipperHandle]>,
+    pub(crate) shippers: Arc<Shippers>,
     /// Fingerprint of the local auth key.
     pub(crate) auth_key: Option<[u8; 32]>,
     /// Number of lanes to open on each outbound connection.
@@ -50,26 +50,23 @@ impl Drop for InboundGuard<'_> {
 }
 
 impl Links {
-    fn peer(&self, remote: &Introduction) -> Peer {
+    /// Fails if a membership change has removed the peer since the handshake.
+    fn peer(&self, remote: &Introduction) -> Result<Peer, ConnectionError> {
         let region = self.peers.region(&remote.region);
         let known = region.and_then(|region| Some((region, region.link(&remote.node)?)));
-        let (region, link) = known.expect("the handshake has checked that region and node are known");
-        Peer {
+        let (region, link) = known.ok_or(ConnectionError::RegionsChanged)?;
+        Ok(Peer {
             region: Arc::clone(region),
             link: Arc::clone(link),
-        }
+        })
     }
 
     /// Returns the peer of a new connection and records whether its auth key differs from the local
     /// key.
-    fn on_connected(&self, remote: &Introduction) -> Peer {
-        let peer = self.peer(remote);
+    fn on_connected(&self, remote: &Introduction) -> Result<Peer, ConnectionError> {
+        let peer = self.peer(remote)?;
         peer.link.set_auth_key_mismatch(remote.auth_key != self.auth_key);
-        peer
-    }
-
-    fn shipper(&self, node: &PeerNode) -> Option<&ShipperHandle> {
-        self.shippers.iter().find(|shipper| shipper.peer() == *node)
+        Ok(peer)
     }
 }
 
@@ -86,7 +83,7 @@ impl PeerService for Links {
         connection: &Arc<dyn Connection>,
         control: Stream,
     ) -> Result<Infallible, ConnectionError> {
-        let link = self.on_connected(remote).link;
+        let link = self.on_connected(remote)?.link;
         let lanes = shipper::open_lanes(connection.as_ref(), self.lanes).await?;
         link.set_outbound(Some(Arc::clone(connection)));
         // Pausing closes only registered connections, so recheck in case this connection raced with
@@ -94,9 +91,9 @@ impl PeerService for Links {
         if link.is_paused() {
             return Err(ConnectionError::Paused(self.region));
         }
-        let handle = self.shipper(&link.peer());
-        let handle = handle.expect("every configured node has a shipper");
-        shipper::run_streams(handle, control, lanes).await
+        let handle = self.shippers.get(&link.peer());
+        let handle = handle.ok_or(ConnectionError::RegionsChanged)?;
+        shipper::run_streams(&handle, control, lanes).await
     }
 
     fn on_outbound_error(&self, node: &PeerNode, reason: &ConnectionError) {
@@ -106,7 +103,7 @@ impl PeerService for Links {
                 link.record_error(error_chain(reason), reason.is_paused_by_peer());
             }
         }
-        if let Some(shipper) = self.shipper(node) {
+        if let Some(shipper) = self.shippers.get(node) {
             shipper.send(ShipperMessage::Disconnected);
         }
     }
@@ -117,7 +114,7 @@ impl PeerService for Links {
         connection: &Arc<dyn Connection>,
         mut control: Stream,
     ) -> Result<Infallible, ConnectionError> {
-        let peer = self.on_connected(remote);
+        let peer = self.on_connected(remote)?;
         let number = peer.link.add_inbound(Arc::clone(connection));
         let _accepted = InboundGuard {
             links: self,
@@ -141,7 +138,7 @@ impl PeerService for Links {
         first: Message,
         stream: Stream,
     ) -> Result<(), ConnectionError> {
-        let link = self.peer(remote).link;
+        let link = self.peer(remote)?.link;
         match first {
             Message::OpenLane { .. } => self.commits.serve_lane(link, stream).await,
             query => self.queries.serve(link.peer(), query, stream).await,

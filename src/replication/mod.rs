@@ -13,6 +13,7 @@ mod inbound;
 pub(crate) mod kit_test;
 mod lane;
 mod leading;
+mod link_manager;
 mod links;
 mod queries;
 mod region_survey;
@@ -23,6 +24,7 @@ pub mod shipper;
 
 pub(crate) use heartbeats::HeartbeatReceiver;
 pub(crate) use inbound::CommitReceiver;
+pub(crate) use link_manager::LinkManager;
 pub(crate) use links::Links;
 pub(crate) use queries::QueryServer;
 pub(crate) use region_survey::Surveyor;

@@ -273,7 +273,9 @@ impl Resyncer {
                 // Give links time to connect, so that a running region with data overrides the
                 // operator's declaration.
                 ResyncDecision::WaitFor(_)
-                    if self.start_empty && waited_ms >= limits::INCARNATION_CHECK_TIMEOUT_MS =>
+                    if self.start_empty
+                        && self.surveyor.peers.current().is_local_voter()
+                        && waited_ms >= limits::INCARNATION_CHECK_TIMEOUT_MS =>
                 {
                     plan.empty.push(partition);
                 }

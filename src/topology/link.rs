@@ -198,8 +198,8 @@ impl Link {
         self.inner.lock().is_up()
     }
 
-    /// Closes the connections in both directions, because the link was paused.
-    pub(super) fn close(&self, reason: &str) {
+    /// Closes the connections in both directions.
+    pub(super) fn close(&self, code: CloseCode, reason: &str) {
         let mut inner = self.inner.lock();
         let inbound = std::mem::take(&mut inner.inbound);
         for (_, connection) in &inbound {
@@ -209,7 +209,7 @@ impl Link {
         drop(inner);
         let inbound = inbound.into_iter().map(|(_, connection)| connection);
         for connection in inbound.chain(outbound) {
-            connection.close(CloseCode::Paused, reason);
+            connection.close(code, reason);
         }
     }
 

@@ -17,4 +17,5 @@ pub mod peer_node;
 pub mod peer_region;
 pub mod peer_regions;
 pub mod peer_view;
+pub(crate) mod region_table;
 pub mod salvage;

@@ -25,7 +25,7 @@ use crate::model::replication::lag::{Lag, LagTracker};
 use crate::model::replication::leadership::{self, LeadershipClaim};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
-use crate::ports::link::{Connection, DialTarget, Traffic};
+use crate::ports::link::{CloseCode, Connection, DialTarget, Traffic};
 use crate::topology::link::{Link, LinkView, RegionLink, ShippingStats};
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_view::{LinkState, PeerView};
@@ -273,8 +273,17 @@ impl PeerRegion {
         if is_paused {
             let reason = format!("the link is paused by {local_region}");
             for link in &self.links {
-                link.close(&reason);
+                link.close(CloseCode::Paused, &reason);
             }
+        }
+    }
+
+    /// Closes the links permanently, after a membership change has replaced or removed them.
+    pub(super) fn retire(&self, reason: &str) {
+        // Paused links reject connections whose handshake is still in progress.
+        self.shared.is_paused.store(true, Ordering::Release);
+        for link in &self.links {
+            link.close(CloseCode::Rejected, reason);
         }
     }
 

@@ -231,7 +231,14 @@ fn majority_counts_regions_not_nodes() {
         Arc::new(SystemClock::default()),
         Duration::ZERO,
     ));
-    let first = |count: usize| PeerRegions::new(peers[..count].to_vec(), Duration::ZERO, Arc::clone(&clock));
+    let first = |count: usize| {
+        PeerRegions::all_active(
+            "us".parse().unwrap(),
+            peers[..count].to_vec(),
+            Duration::ZERO,
+            Arc::clone(&clock),
+        )
+    };
     assert_eq!(first(2).majority(), 2);
     assert_eq!(first(1).majority(), 2);
     assert_eq!(first(0).majority(), 1);

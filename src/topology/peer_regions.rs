@@ -1,13 +1,14 @@
-//! The set of all remote regions.
+//! The region list that this node follows, and the remote regions that it links to.
 
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::stability::AppliedReport;
+use crate::model::region_list::{Epoch, MemberState, RegionList};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Connection;
 use crate::topology::link::Link;
@@ -17,28 +18,145 @@ use crate::topology::peer_region::PeerRegion;
 /// Number of missed heartbeats after which a peer is considered unreachable.
 const MISSED_HEARTBEATS_MAX: u32 = 5;
 
-/// The other regions and the links to their nodes. Dereferences to a slice in configuration order.
-pub struct PeerRegions {
+/// The region list and the remote regions of one epoch.
+pub struct PeerEpoch {
+    pub list: Arc<RegionList>,
+    /// State of the local region, or `None` if it is waiting to be added.
+    pub local_state: Option<MemberState>,
+    /// The remote voters, followed by the remote learners.
     regions: Vec<Arc<PeerRegion>>,
+    voter_count: usize,
+    next: OnceLock<Box<PeerEpoch>>,
+}
+
+impl PeerEpoch {
+    /// `regions` must be the linked regions of `list`, except for `local`.
+    pub(crate) fn new(local: RegionId, list: Arc<RegionList>, mut regions: Vec<Arc<PeerRegion>>) -> Self {
+        regions.sort_by_key(|peer| !list.is_voter(&peer.region()));
+        Self {
+            local_state: list.state(&local),
+            voter_count: regions.partition_point(|peer| list.is_voter(&peer.region())),
+            list,
+            regions,
+            next: OnceLock::new(),
+        }
+    }
+
+    /// Returns the remote voters and learners.
+    pub fn regions(&self) -> &[Arc<PeerRegion>] {
+        &self.regions
+    }
+
+    /// Returns the remote regions that count in global quorums.
+    pub fn voters(&self) -> &[Arc<PeerRegion>] {
+        &self.regions[..self.voter_count]
+    }
+
+    /// Returns whether the local region counts in global quorums.
+    pub fn is_local_voter(&self) -> bool {
+        self.local_state.is_some_and(MemberState::is_voter)
+    }
+
+    /// Explains why the region `local` serves no requests yet, or returns `None` if it has joined.
+    pub fn join_status(&self, local: RegionId) -> Option<String> {
+        match self.local_state {
+            None => self.list.exclusion(&local),
+            Some(MemberState::Joining) => Some(format!(
+                "region {local} is joining the cluster and serves requests once it has caught up"
+            )),
+            Some(_) => None,
+        }
+    }
+
+    /// Returns the number of remote voters that complete a majority.
+    pub fn remote_quorum(&self) -> usize {
+        self.list.majority() - usize::from(self.is_local_voter())
+    }
+}
+
+/// The other regions and the links to their nodes. Dereferences to the voters and learners of the
+/// current epoch. Use [`Self::current`] to read several values from the same epoch.
+pub struct PeerRegions {
+    /// Head of an append-only chain of the epochs since startup. Membership changes are rare, and
+    /// keeping old epochs lets requests borrow the current epoch without locking.
+    first: PeerEpoch,
+    epoch: watch::Sender<Epoch>,
     timeout_ms: u64,
     clock: Arc<ClusterClock>,
-    /// Notified when a peer sends an acknowledgment.
+    /// Notified when a peer sends an acknowledgment, and when the epoch changes.
     pub acknowledged: Notify,
 }
 
 impl PeerRegions {
-    pub fn new(
-        regions: Vec<Arc<PeerRegion>>,
-        heartbeat_interval: Duration,
-        clock: Arc<ClusterClock>,
-    ) -> Self {
+    pub(crate) fn new(first: PeerEpoch, heartbeat_interval: Duration, clock: Arc<ClusterClock>) -> Self {
         let timeout = heartbeat_interval * MISSED_HEARTBEATS_MAX;
         Self {
-            regions,
+            epoch: watch::Sender::new(first.list.epoch()),
+            first,
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             clock,
             acknowledged: Notify::new(),
         }
+    }
+
+    /// Creates the peers of `local` in a cluster whose regions are all active.
+    #[cfg(test)]
+    pub(crate) fn all_active(
+        local: RegionId,
+        regions: Vec<Arc<PeerRegion>>,
+        heartbeat_interval: Duration,
+        clock: Arc<ClusterClock>,
+    ) -> Self {
+        let ids = regions.iter().map(|peer| peer.region()).chain([local]);
+        let list = RegionList::provisional(ids.map(|id| (id, Vec::new()))).recorded();
+        Self::new(
+            PeerEpoch::new(local, Arc::new(list), regions),
+            heartbeat_interval,
+            clock,
+        )
+    }
+
+    /// Returns the latest epoch.
+    pub fn current(&self) -> &PeerEpoch {
+        let mut current = &self.first;
+        while let Some(next) = current.next.get() {
+            current = next;
+        }
+        current
+    }
+
+    /// Makes `next` the current epoch. Calls must not overlap.
+    pub(super) fn advance(&self, next: PeerEpoch) {
+        let epoch = next.list.epoch();
+        let is_appended = self.current().next.set(Box::new(next)).is_ok();
+        assert!(is_appended, "epochs must advance one at a time");
+        self.epoch.send_replace(epoch);
+        self.acknowledged.notify_waiters();
+    }
+
+    /// Returns a receiver for the number of the current epoch.
+    pub fn subscribe(&self) -> watch::Receiver<Epoch> {
+        self.epoch.subscribe()
+    }
+
+    /// Waits until this node follows a later list than that of `epoch`.
+    pub async fn wait_for_epoch_after(&self, epoch: Epoch) {
+        // Cannot fail, because `self` owns the sender.
+        let _ = self.subscribe().wait_for(|current| *current > epoch).await;
+    }
+
+    pub fn list(&self) -> &Arc<RegionList> {
+        &self.current().list
+    }
+
+    /// Returns the state of the local region, or `None` if it is waiting to be added.
+    pub fn local_state(&self) -> Option<MemberState> {
+        self.current().local_state
+    }
+
+    /// Returns the remote regions that count in global quorums.
+    pub fn voters(&self) -> &[Arc<PeerRegion>] {
+        self.current().voters()
     }
 
     /// Returns the time without a heartbeat after which a peer is considered unreachable. It spans
@@ -47,15 +165,14 @@ impl PeerRegions {
         self.timeout_ms
     }
 
-    /// Returns the size of a majority of all regions, including the local region.
+    /// Returns the size of a majority of all voters, including the local region.
     pub fn majority(&self) -> usize {
-        let regions = self.regions.len() + 1;
-        regions / 2 + 1
+        self.list().majority()
     }
 
     /// Returns the links to all nodes of all peer regions.
     pub fn links(&self) -> impl Iterator<Item = &Arc<Link>> + Clone {
-        self.regions.iter().flat_map(|peer| peer.links())
+        self.iter().flat_map(|peer| peer.links())
     }
 
     /// Returns the changes that each region has applied in a partition, as input for
@@ -74,7 +191,7 @@ impl PeerRegions {
 
     /// Returns the peer region with the given ID.
     pub fn region(&self, region: &RegionId) -> Option<&Arc<PeerRegion>> {
-        self.regions.iter().find(|peer| peer.region() == *region)
+        self.iter().find(|peer| peer.region() == *region)
     }
 
     /// Returns the link to a node of another region.
@@ -93,6 +210,6 @@ impl Deref for PeerRegions {
     type Target = [Arc<PeerRegion>];
 
     fn deref(&self) -> &Self::Target {
-        &self.regions
+        self.current().regions()
     }
 }

@@ -16,6 +16,7 @@ use crate::model::ids::{
     ClusterName, Incarnation, NodeId, PartitionCount, PartitionId, RegionId, ReplicaId, Seq,
 };
 use crate::model::partition_set::PartitionSet;
+use crate::model::region_list::RegionList;
 use crate::model::repair::RowSelection;
 use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::trace::TraceContext;
@@ -63,6 +64,8 @@ pub struct Introduction {
     /// Fingerprint of the node's `auth.key` secret, if configured. Nodes with different secrets
     /// disagree on which access keys are valid.
     pub auth_key: Option<[u8; 32]>,
+    /// The region list that the node follows. Set for each handshake.
+    pub regions: Option<Arc<RegionList>>,
 }
 
 impl Introduction {
@@ -333,6 +336,10 @@ pub enum Message {
     /// The members of the sender's region that were declared lost. Sent on its own request stream.
     /// The receiver responds with [`Message::ResponseEnd`] once it has stored them.
     Fenced(BTreeSet<MemberId>),
+    /// The sender's region list. On its own request stream, the receiver adopts the list if it is
+    /// newer, and responds with its durable list. Also sent instead of `Welcome` if the list is the
+    /// reason for rejecting the dialing node.
+    Regions(Arc<RegionList>),
 }
 
 impl Message {
@@ -352,6 +359,13 @@ impl Message {
             Self::Bootstrap(response) if !response.state.is_valid() => {
                 Err(DecodeError::new("a frame", "its bootstrap record is not valid"))
             }
+            Self::Regions(list)
+            | Self::Hello(Introduction {
+                regions: Some(list), ..
+            })
+            | Self::Welcome(Introduction {
+                regions: Some(list), ..
+            }) if !list.is_valid() => Err(DecodeError::new("a frame", "its region list is not valid")),
             _ => Ok(message),
         }
     }

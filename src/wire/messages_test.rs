@@ -19,6 +19,7 @@ fn introduction() -> Introduction {
         incarnation: Incarnation(300),
         boot_id: 9,
         auth_key: None,
+        regions: None,
     }
 }
 

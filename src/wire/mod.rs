@@ -2,7 +2,8 @@
 //! the fuzz corpus (`tests/fuzz`).
 //!
 //! - [`keys`]: typed storage keys, one module per key family.
-//! - [`values`], [`raft`], [`bootstrap`], [`pauses`], [`fenced`], [`chunks`]: stored values.
+//! - [`values`], [`raft`], [`bootstrap`], [`pauses`], [`fenced`], [`chunks`], [`region_list`]:
+//!   stored values.
 //! - [`manifest`]: chunks that list other chunks.
 //! - [`messages`], `batch`, [`heartbeat`]: messages between nodes.
 //! - [`group`], [`snapshot`]: Raft group RPCs and partition snapshots.
@@ -28,6 +29,7 @@ pub mod messages;
 pub mod namespace;
 pub mod pauses;
 pub mod raft;
+pub mod region_list;
 pub mod requests;
 pub mod session;
 pub mod snapshot;

@@ -66,6 +66,7 @@ fn invalid_hellos(cluster: &Cluster) -> [(Introduction, &'static str); 3] {
         incarnation: Incarnation::FIRST,
         boot_id: 1,
         auth_key: None,
+        regions: None,
     };
     let mut other_cluster = valid.clone();
     other_cluster.cluster = "elsewhere".parse().unwrap();

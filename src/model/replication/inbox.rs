@@ -90,6 +90,11 @@ impl Inbox {
         }
     }
 
+    /// Divides the capacity among `peers` regions from now on. Buffered commits are kept.
+    pub fn set_peers(&mut self, peers: usize) {
+        self.peers = peers;
+    }
+
     /// Buffers a commit, unless it is a duplicate or the inbox is full.
     ///
     /// # Errors

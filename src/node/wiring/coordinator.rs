@@ -41,7 +41,7 @@ use crate::node::wiring::handles::Handles;
 use crate::partition::PartitionHandle;
 use crate::ports::link::CredentialsFn;
 use crate::region::RaftHandles;
-use crate::replication::shipper::ShipperHandle;
+use crate::replication::shipper::Shippers;
 use crate::supervision::Supervisor;
 use crate::wire::session::TokenCodec;
 
@@ -59,7 +59,7 @@ macro_rules! component {
 /// The coordinator's dependencies, other than the node's shared handles.
 pub(crate) struct CoordinatorParts {
     pub(crate) handles: Arc<[PartitionHandle]>,
-    pub(crate) shippers: Arc<[ShipperHandle]>,
+    pub(crate) shippers: Arc<Shippers>,
     pub(crate) raft: Option<RaftHandles>,
     pub(crate) max_staleness: Duration,
     pub(crate) credentials: CredentialsFn,
@@ -117,7 +117,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, groups, namespaces, homes}, replicas);
     let guarantees = component!(Guarantees:
         node.{identity, local_replica, groups, namespaces},
-        replicas, sessions, global_quorum, staleness, home_claims);
+        regions, replicas, sessions, global_quorum, staleness, home_claims);
     let reader = component!(Reader: node.{identity, clock, database, partitions, namespaces, quotas});
     let writer = component!(Writer:
         node.{clock, partitions, namespaces}, handles, leader_writes, replicas);

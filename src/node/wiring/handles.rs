@@ -38,7 +38,6 @@ use crate::topology::local_replica::LocalReplica;
 use crate::topology::node_table::NodeTable;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::pauses::PauseTable;
-use crate::topology::peer_region::PeerRegion;
 use crate::topology::peer_regions::PeerRegions;
 use crate::topology::salvage::SalvageRequests;
 
@@ -101,7 +100,7 @@ pub(crate) struct HandleParts {
     pub(crate) started_at: Tick,
     pub(crate) entropy: Arc<dyn Entropy>,
     pub(crate) chunks: Arc<dyn ChunkStore>,
-    pub(crate) peers: Vec<Arc<PeerRegion>>,
+    pub(crate) peers: Arc<PeerRegions>,
     pub(crate) pauses: LinkPauses,
     pub(crate) is_replica_id_confirmed: bool,
     pub(crate) membership: Option<LocalMembership>,
@@ -130,8 +129,7 @@ impl Handles {
         let admissions = Arc::new(Admissions::default());
         let chunks = Arc::new(NodeChunks::new(parts.chunks, database.clone()));
         let partitions = Arc::new(PartitionTable::new(identity.partitions));
-        let heartbeat = parts.replication.heartbeat_interval;
-        let peers = Arc::new(PeerRegions::new(parts.peers, heartbeat, Arc::clone(&clock)));
+        let peers = parts.peers;
         let local_replica = Arc::new(LocalReplica::new(
             identity,
             parts.is_replica_id_confirmed,

@@ -32,7 +32,7 @@ impl From<&Handles> for EngineServices {
         Self {
             identity: node.identity,
             membership: node.membership.clone(),
-            peer_region_count: node.peers.len(),
+            peers: Arc::clone(&node.peers),
             clock: Arc::clone(&node.clock),
             hybrid_clock: Arc::clone(&node.hybrid_clock),
             entropy: Arc::clone(&node.entropy),

@@ -8,32 +8,14 @@ use crate::partition::PartitionHandle;
 use crate::peers::fencing::Fencing;
 use crate::peers::fetch_rows::RowFetcher;
 use crate::peers::serve_rows::RowServer;
-use crate::peers::{PeerSet, Peers};
-use crate::replication::shipper::{self, ShipperHandle, ShipperShared};
+use crate::peers::Peers;
+use crate::replication::shipper::{ShipperShared, Shippers};
 use crate::replication::{
-    CommitReceiver, HeartbeatReceiver, Links, QueryServer, ReplicaIdCheck, Resyncer, RowImporter, Surveyor,
+    CommitReceiver, HeartbeatReceiver, LinkManager, Links, QueryServer, ReplicaIdCheck, Resyncer,
+    RowImporter, Surveyor,
 };
 use crate::supervision::Supervisor;
 use crate::topology::fenced_nodes::FencedNodes;
-
-/// Starts one shipper for each node of each peer region.
-pub(crate) async fn start_shippers(
-    node: &Handles,
-    handles: &Arc<[PartitionHandle]>,
-    supervisor: &Supervisor,
-) -> Result<Arc<[ShipperHandle]>, StartError> {
-    let (shared, mut shippers) = (shipper_shared(node, handles), Vec::new());
-    for peer in node.peers.iter() {
-        for link in peer.links() {
-            let started = shipper::start(&shared, peer, link, supervisor).await;
-            shippers.push(with_component(
-                &format!("the shipper to {}", link.peer()),
-                started,
-            )?);
-        }
-    }
-    Ok(shippers.into())
-}
 
 pub(crate) fn shipper_shared(node: &Handles, handles: &Arc<[PartitionHandle]>) -> Arc<ShipperShared> {
     Arc::new(ShipperShared {
@@ -51,25 +33,32 @@ pub(crate) fn shipper_shared(node: &Handles, handles: &Arc<[PartitionHandle]>) -
     })
 }
 
-/// Starts dialing and accepting the nodes of other regions.
-pub(crate) fn connect_regions(
+/// Starts dialing, accepting and shipping to the nodes of other regions.
+pub(crate) async fn connect_regions(
     peers: &Peers,
     fenced: &Arc<FencedNodes>,
     node: &Handles,
     handles: &Arc<[PartitionHandle]>,
-    shippers: Arc<[ShipperHandle]>,
-) {
-    peers.connect_regions(PeerSet {
-        targets: node.peers.links().map(|link| link.target().clone()).collect(),
-        service: Fencing::wrap(Arc::new(links(node, handles, shippers)), fenced),
-    });
+    shippers: Arc<Shippers>,
+    supervisor: &Supervisor,
+) -> Result<(), StartError> {
+    let service = Fencing::wrap(Arc::new(links(node, handles, Arc::clone(&shippers))), fenced);
+    let (dialers, dialer_tree) = peers.remote_dialers();
+    let manager = LinkManager {
+        shared: shipper_shared(node, handles),
+        shippers,
+        service: Arc::clone(&service),
+        dialers,
+        shipper_tree: supervisor.unnamed_subtree(),
+        dialer_tree,
+        running: tokio::sync::Mutex::default(),
+    };
+    with_component("the shippers", manager.start(supervisor).await)?;
+    peers.accept_regions(service);
+    Ok(())
 }
 
-pub(crate) fn links(
-    node: &Handles,
-    handles: &Arc<[PartitionHandle]>,
-    shippers: Arc<[ShipperHandle]>,
-) -> Links {
+pub(crate) fn links(node: &Handles, handles: &Arc<[PartitionHandle]>, shippers: Arc<Shippers>) -> Links {
     Links {
         region: node.identity.region,
         peers: Arc::clone(&node.peers),

@@ -1,5 +1,10 @@
-//! Handle for sending messages to a shipper.
+//! Handles for sending messages to shippers.
 
+use std::collections::BTreeMap;
+
+use parking_lot::RwLock;
+
+use crate::model::ids::{NodeId, RegionId};
 use crate::replication::shipper::ShipperMessage;
 use crate::supervision::Address;
 use crate::topology::peer_node::PeerNode;
@@ -31,5 +36,29 @@ impl ShipperHandle {
     pub(crate) fn send(&self, message: ShipperMessage) {
         // Messages sent during a restart are dropped. The next connection restores their effect.
         self.actor.send(message);
+    }
+}
+
+/// The shippers of a node, which change with the region list.
+#[derive(Debug, Default)]
+pub(crate) struct Shippers(RwLock<BTreeMap<(RegionId, NodeId), ShipperHandle>>);
+
+impl Shippers {
+    pub(crate) fn insert(&self, shipper: ShipperHandle) {
+        let PeerNode { region, node } = shipper.peer;
+        self.0.write().insert((region, node), shipper);
+    }
+
+    pub(crate) fn remove_region(&self, region: RegionId) {
+        self.0.write().retain(|_, shipper| shipper.peer.region != region);
+    }
+
+    pub(crate) fn get(&self, peer: &PeerNode) -> Option<ShipperHandle> {
+        self.0.read().get(&(peer.region, peer.node)).cloned()
+    }
+
+    /// Calls [`ShipperHandle::ship_now`] on every shipper.
+    pub(crate) fn ship_now(&self) {
+        self.0.read().values().for_each(ShipperHandle::ship_now);
     }
 }

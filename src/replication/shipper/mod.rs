@@ -21,6 +21,7 @@ mod streams;
 
 pub(crate) use actor::start;
 pub use handle::ShipperHandle;
+pub(crate) use handle::Shippers;
 pub(crate) use message::{Connected, ShipperMessage};
 pub(crate) use shared::ShipperShared;
 pub(super) use streams::{open_lanes, run_streams};

@@ -40,6 +40,14 @@ pub fn split_level() -> [u8; 1] {
     [SPLIT_LEVEL_TAG]
 }
 
+const REGION_LIST_TAG: u8 = 0x0c;
+
+/// Returns the key of the latest region list that this node has adopted.
+#[must_use]
+pub fn region_list() -> [u8; 1] {
+    [REGION_LIST_TAG]
+}
+
 const EXPELLED_TAG: u8 = 0x08;
 
 /// Returns the key of an empty marker that exists if this node was removed from its region.

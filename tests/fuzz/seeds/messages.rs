@@ -46,6 +46,7 @@ fn introduction() -> Introduction {
         incarnation: Incarnation(1_790_000_000),
         boot_id: 0x6b01_7016_d902_aba0,
         auth_key: Some([7; 32]),
+        regions: None,
     }
 }
 

@@ -32,7 +32,7 @@ pub(super) async fn forward<T: DeserializeOwned>(
     if region == api.identity.region {
         return Ok(None);
     }
-    if !api.regions.contains(&region) {
+    if api.regions.peers.region(&region).is_none() {
         let cluster = api.identity.cluster;
         return Err(Problem::not_found(format!(
             "region {region} does not exist in {cluster}: see the peers in /v1/cluster/status"

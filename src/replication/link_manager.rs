@@ -1,0 +1,83 @@
+//! Starts and stops the shippers and dialers of remote regions as the region list changes.
+
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+
+use crate::peers::{Dialers, PeerService};
+use crate::replication::shipper::{self, ShipperShared, Shippers};
+use crate::supervision::{Activity, Failure, Spec, StartFailure, Supervisor};
+use crate::topology::peer_region::PeerRegion;
+
+/// The activities for one remote region. Dropping this value cancels them.
+pub(crate) struct RegionActivities {
+    peer: Arc<PeerRegion>,
+    shippers: Supervisor,
+    dialers: Supervisor,
+}
+
+/// Keeps one shipper and one dialer running for each node of each linked region.
+pub(crate) struct LinkManager {
+    pub(crate) shared: Arc<ShipperShared>,
+    pub(crate) shippers: Arc<Shippers>,
+    pub(crate) service: Arc<dyn PeerService>,
+    pub(crate) dialers: Dialers,
+    pub(crate) shipper_tree: Supervisor,
+    pub(crate) dialer_tree: Supervisor,
+    /// Outlives restarts of the manager's task, so that a restart does not drop any link.
+    pub(crate) running: Mutex<Vec<RegionActivities>>,
+}
+
+impl LinkManager {
+    /// Links to the current regions, then follows the region list in a supervised task.
+    pub(crate) async fn start(self, supervisor: &Supervisor) -> Result<(), StartFailure> {
+        self.reconcile().await?;
+        supervisor.spawn_task(Spec::new("links"), Arc::new(self), Self::run);
+        Ok(())
+    }
+
+    async fn run(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        let peers = &self.shared.peers;
+        loop {
+            let epoch = peers.list().epoch();
+            self.reconcile().await?;
+            peers.wait_for_epoch_after(epoch).await;
+        }
+    }
+
+    async fn reconcile(&self) -> Result<(), StartFailure> {
+        let mut running = self.running.lock().await;
+        let wanted = self.shared.peers.current().regions();
+        let is_retired =
+            |region: &mut RegionActivities| !wanted.iter().any(|peer| Arc::ptr_eq(peer, &region.peer));
+        let retired: Vec<_> = running.extract_if(.., is_retired).collect();
+        // Stop first, because a stopping dialer clears the outbound connection of its node's link.
+        for region in retired {
+            region.dialers.stop().await;
+            region.shippers.stop().await;
+            self.shippers.remove_region(region.peer.region());
+        }
+        for peer in wanted {
+            if !running.iter().any(|region| Arc::ptr_eq(peer, &region.peer)) {
+                running.push(self.start_region(peer).await?);
+            }
+        }
+        Ok(())
+    }
+
+    async fn start_region(&self, peer: &Arc<PeerRegion>) -> Result<RegionActivities, StartFailure> {
+        let shippers = self.shipper_tree.unnamed_subtree();
+        for link in peer.links() {
+            let shipper = shipper::start(&self.shared, peer, link, &shippers).await?;
+            self.shippers.insert(shipper);
+        }
+        let dialers = self.dialer_tree.unnamed_subtree();
+        let targets: Vec<_> = peer.links().iter().map(|link| link.target()).collect();
+        self.dialers.start(targets, &self.service, &dialers);
+        Ok(RegionActivities {
+            peer: Arc::clone(peer),
+            shippers,
+            dialers,
+        })
+    }
+}

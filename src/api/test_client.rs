@@ -285,5 +285,5 @@ impl TestResponse {
 /// Returns a session token that covers the changes from `region` up to `timestamp`.
 pub(crate) fn token(cluster: &str, region: &str, timestamp: u64) -> String {
     let token = SessionToken::from_iter([(region.parse().unwrap(), Hlc(timestamp))]);
-    URL_SAFE_NO_PAD.encode(TokenCodec::new(cluster.parse().unwrap(), []).encode(&token))
+    URL_SAFE_NO_PAD.encode(TokenCodec::new(cluster.parse().unwrap()).encode(&token))
 }

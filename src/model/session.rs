@@ -60,42 +60,55 @@ impl Consistency {
 /// The highest timestamp that a client has observed from each region. Regions with no observed
 /// changes are omitted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct SessionToken(BTreeMap<RegionId, Hlc>);
+pub struct SessionToken {
+    timestamps: BTreeMap<RegionId, Hlc>,
+    /// Epoch of the region list that a node needs in order to honor the token. The epoch stands in
+    /// for the timestamps of removed regions. It is 0 if no region was ever removed.
+    pub epoch: u64,
+}
 
 impl SessionToken {
     /// Records a timestamp observed from `region`.
     pub fn observe(&mut self, region: RegionId, timestamp: Hlc) {
-        let seen = self.0.entry(region).or_default();
+        let seen = self.timestamps.entry(region).or_default();
         *seen = (*seen).max(timestamp);
     }
 
     /// Merges `other` by taking the maximum timestamp per region.
     pub fn merge(&mut self, other: &Self) {
-        for (region, timestamp) in &other.0 {
+        for (region, timestamp) in &other.timestamps {
             self.observe(*region, *timestamp);
         }
+        self.epoch = self.epoch.max(other.epoch);
+    }
+
+    /// Removes the timestamp of `region`.
+    pub fn remove(&mut self, region: RegionId) {
+        self.timestamps.remove(&region);
     }
 
     /// Returns the highest timestamp observed from `region`, or zero if there is none.
     #[must_use]
     pub fn timestamp(&self, region: RegionId) -> Hlc {
-        self.0.get(&region).copied().unwrap_or_default()
+        self.timestamps.get(&region).copied().unwrap_or_default()
     }
 
     /// Iterates over the regions and their highest observed timestamps.
     pub fn iter(&self) -> impl Iterator<Item = (RegionId, Hlc)> + '_ {
-        self.0.iter().map(|(region, timestamp)| (*region, *timestamp))
+        self.timestamps
+            .iter()
+            .map(|(region, timestamp)| (*region, *timestamp))
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.timestamps.is_empty() && self.epoch == 0
     }
 
     /// Returns the highest timestamp across all regions, or `None` if the token is empty.
     #[must_use]
     pub fn highest(&self) -> Option<Hlc> {
-        self.0.values().max().copied()
+        self.timestamps.values().max().copied()
     }
 }
 

@@ -1,20 +1,21 @@
-//! Binary encoding of session tokens: a version, a cluster tag, 12 bytes per region, and a
-//! checksum. Tokens are opaque to clients, which copy them from one response to the next request.
+//! Binary encoding of session tokens: a version, a cluster tag, an epoch, the name and timestamp of
+//! each region, and a checksum. Tokens are opaque to clients, which copy them from one response to
+//! the next request.
+//!
+//! Decoding does not depend on the region list, so a token stays valid when the list changes.
 
 use crate::model::hlc::Hlc;
 use crate::model::ids::{ClusterName, RegionId};
+use crate::model::limits;
 use crate::model::session::SessionToken;
 
-const VERSION: u8 = 1;
-/// Size in bytes of the truncated hashes in a token: the cluster tag, the region tags and the
-/// checksum.
-///
-/// In a cluster with the maximum number of regions, the chance that two region tags collide is
-/// about one in eight million. Colliding tags decode as the same region, which can make a request
-/// wait longer for replication.
+const VERSION: u8 = 2;
+/// Size in bytes of the truncated hashes in a token: the cluster tag and the checksum.
 const TAG_BYTES: usize = 4;
-const TIMESTAMP_BYTES: usize = 8;
-const ENTRY_BYTES: usize = TAG_BYTES + TIMESTAMP_BYTES;
+/// Initial buffer size, which fits a token with three or four regions.
+const TYPICAL_BYTES: usize = 96;
+/// Maximum number of entries in a token. A token can also name regions that have been removed.
+const ENTRIES_MAX: usize = 2 * limits::REGIONS_MAX;
 
 type Tag = [u8; TAG_BYTES];
 
@@ -33,62 +34,43 @@ pub enum TokenError {
     /// The token was created by another cluster.
     #[error("is a session token from another cluster (this cluster is {0}): omit it")]
     OtherCluster(ClusterName),
-    /// The token refers to a region that is not in this node's `regions.toml`.
-    #[error("refers to a region that this cluster does not have: omit it, or update regions.toml")]
-    UnknownRegion,
 }
 
-fn name_tag(kind: &str, name: &str) -> Tag {
-    // Hash in one call, because creating a hasher costs more than hashing this short input.
-    first_bytes(&blake3::hash([kind, name].join("\0").as_bytes()))
-}
-
-fn first_bytes(hash: &blake3::Hash) -> Tag {
+fn tag(bytes: &[u8]) -> Tag {
     let mut tag = Tag::default();
-    tag.copy_from_slice(&hash.as_bytes()[..TAG_BYTES]);
+    tag.copy_from_slice(&blake3::hash(bytes).as_bytes()[..TAG_BYTES]);
     tag
 }
 
-fn tag_for_region(region: &RegionId) -> Tag {
-    name_tag("region", region.as_str())
-}
-
-/// Encodes and decodes a cluster's session tokens. Caches the hashes of the cluster and region
-/// names, because every response carries a token and hashing the names would dominate the encoding
-/// cost.
+/// Encodes and decodes a cluster's session tokens.
 #[derive(Debug)]
 pub struct TokenCodec {
     cluster: ClusterName,
     cluster_tag: Tag,
-    regions: Vec<(RegionId, Tag)>,
 }
 
 impl TokenCodec {
-    /// Creates a codec for a cluster with the given regions.
     #[must_use]
-    pub fn new(cluster: ClusterName, regions: impl IntoIterator<Item = RegionId>) -> Self {
-        let regions = regions.into_iter();
+    pub fn new(cluster: ClusterName) -> Self {
         Self {
             cluster,
-            cluster_tag: name_tag("cluster", cluster.as_str()),
-            regions: regions.map(|region| (region, tag_for_region(&region))).collect(),
+            cluster_tag: tag(cluster.as_str().as_bytes()),
         }
     }
 
     #[must_use]
     pub fn encode(&self, token: &SessionToken) -> Vec<u8> {
-        let entries_bytes = token.iter().count() * ENTRY_BYTES;
-        let mut bytes = Vec::with_capacity(1 + TAG_BYTES + entries_bytes + TAG_BYTES);
+        let mut bytes = Vec::with_capacity(TYPICAL_BYTES);
         bytes.push(VERSION);
         bytes.extend(self.cluster_tag);
+        bytes.extend(u32::try_from(token.epoch).unwrap_or(u32::MAX).to_be_bytes());
         for (region, timestamp) in token.iter() {
-            let known = self.regions.iter().find(|(known, _)| *known == region);
-            // The token may include a region that has since been removed.
-            let tag = known.map_or_else(|| tag_for_region(&region), |(_, tag)| *tag);
-            bytes.extend(tag);
+            // A region name never contains a zero byte.
+            bytes.extend(region.as_str().as_bytes());
+            bytes.push(0);
             bytes.extend(timestamp.0.to_be_bytes());
         }
-        let checksum = first_bytes(&blake3::hash(&bytes));
+        let checksum = tag(&bytes);
         bytes.extend(checksum);
         bytes
     }
@@ -101,36 +83,39 @@ impl TokenCodec {
         let (content, checksum) = bytes
             .split_last_chunk::<TAG_BYTES>()
             .ok_or(TokenError::Malformed)?;
-        if first_bytes(&blake3::hash(content)) != *checksum {
+        if tag(content) != *checksum {
             return Err(TokenError::Malformed);
         }
         let (version, content) = content.split_first().ok_or(TokenError::Malformed)?;
         if *version != VERSION {
             return Err(TokenError::Version(*version));
         }
-        let (cluster_tag, entries) = content
+        let (cluster_tag, content) = content
             .split_first_chunk::<TAG_BYTES>()
             .ok_or(TokenError::Malformed)?;
         if *cluster_tag != self.cluster_tag {
             return Err(TokenError::OtherCluster(self.cluster));
         }
-        let (entries, rest) = entries.as_chunks::<ENTRY_BYTES>();
-        if !rest.is_empty() || entries.len() > self.regions.len() {
-            return Err(TokenError::Malformed);
-        }
-        entries
-            .iter()
-            .map(|entry| {
-                let (region_tag, timestamp) = entry
-                    .split_first_chunk::<TAG_BYTES>()
-                    .ok_or(TokenError::Malformed)?;
-                let timestamp = timestamp.try_into().map_err(|_| TokenError::Malformed)?;
-                let found = self.regions.iter().find(|(_, tag)| tag == region_tag);
-                let (region, _) = found.ok_or(TokenError::UnknownRegion)?;
-                Ok((*region, Hlc(u64::from_be_bytes(timestamp))))
-            })
-            .collect()
+        decode_content(content).ok_or(TokenError::Malformed)
     }
+}
+
+/// Decodes the epoch and the entries. Returns `None` if they are malformed.
+fn decode_content(content: &[u8]) -> Option<SessionToken> {
+    let (epoch, mut entries) = content.split_first_chunk()?;
+    let mut token = SessionToken::default();
+    token.epoch = u32::from_be_bytes(*epoch).into();
+    for _ in 0..ENTRIES_MAX {
+        if entries.is_empty() {
+            break;
+        }
+        let (name, rest) = entries.split_at(entries.iter().position(|byte| *byte == 0)?);
+        let region: RegionId = std::str::from_utf8(name).ok()?.parse().ok()?;
+        let (timestamp, rest) = rest[1..].split_first_chunk()?;
+        token.observe(region, Hlc(u64::from_be_bytes(*timestamp)));
+        entries = rest;
+    }
+    entries.is_empty().then_some(token)
 }
 
 #[cfg(test)]
@@ -138,7 +123,7 @@ mod tests {
     use super::*;
 
     fn codec(cluster: &str) -> TokenCodec {
-        TokenCodec::new(cluster.parse().unwrap(), regions())
+        TokenCodec::new(cluster.parse().unwrap())
     }
 
     fn regions() -> impl Iterator<Item = RegionId> {
@@ -148,14 +133,16 @@ mod tests {
     }
 
     fn token() -> SessionToken {
-        SessionToken::from_iter(regions().zip([Hlc(7), Hlc(u64::MAX)]))
+        let mut token = SessionToken::from_iter(regions().zip([Hlc(7), Hlc(u64::MAX)]));
+        token.epoch = 3;
+        token
     }
 
     #[test]
-    fn token_round_trips_with_twelve_bytes_per_region() {
+    fn token_round_trips() {
         let codec = codec("test");
         let bytes = codec.encode(&token());
-        assert_eq!(bytes.len(), 9 + 2 * 12);
+        assert_eq!(bytes.len(), 13 + 2 * 16);
         assert_eq!(codec.decode(&bytes), Ok(token()));
         let empty = SessionToken::default();
         assert_eq!(codec.decode(&codec.encode(&empty)), Ok(empty));
@@ -176,12 +163,20 @@ mod tests {
     }
 
     #[test]
-    fn foreign_cluster_and_unknown_region_have_specific_errors() {
+    fn foreign_cluster_has_specific_error() {
         let codec = codec("test");
         let bytes = self::codec("other").encode(&token());
         let cluster = "test".parse().unwrap();
         assert_eq!(codec.decode(&bytes), Err(TokenError::OtherCluster(cluster)));
-        let bytes = codec.encode(&SessionToken::from_iter([("moon".parse().unwrap(), Hlc(1))]));
-        assert_eq!(codec.decode(&bytes), Err(TokenError::UnknownRegion));
+    }
+
+    #[test]
+    fn number_of_entries_is_limited() {
+        let codec = codec("test");
+        let is_accepted = |count: usize| {
+            let entries = (0..count).map(|number| (format!("r{number}").parse().unwrap(), Hlc(1)));
+            codec.decode(&codec.encode(&entries.collect())).is_ok()
+        };
+        assert!(is_accepted(ENTRIES_MAX) && !is_accepted(ENTRIES_MAX + 1));
     }
 }

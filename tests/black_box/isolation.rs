@@ -104,7 +104,7 @@ impl Tenants {
     fn unsatisfiable_session(&self, region: &str) -> String {
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         let token = SessionToken::from_iter([(region.parse().unwrap(), Hlc((seconds + 3600) << 32))]);
-        let codec = TokenCodec::new(self.cluster.name.parse().unwrap(), []);
+        let codec = TokenCodec::new(self.cluster.name.parse().unwrap());
         let (bearer, token) = (
             self.attacker.bearer(),
             URL_SAFE_NO_PAD.encode(codec.encode(&token)),

@@ -102,7 +102,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
 
     let admitter = component!(Admitter: node.{clock, groups, admissions, health});
     let regions = component!(Regions: node.{identity, peers});
-    let tokens = Arc::new(TokenCodec::new(node.identity.cluster, regions.all()));
+    let tokens = Arc::new(TokenCodec::new(node.identity.cluster));
     let forwarded_writes = Arc::default();
     let replicas = component!(Replicas:
         node.{identity, clock, groups, partitions, homes, resync_progress}, read_index, forwarded_writes);

@@ -155,7 +155,7 @@ fn token(regions: &[&str]) -> Vec<u8> {
     let timestamps = regions
         .iter()
         .map(|region| (region.parse().unwrap(), Hlc(0x6b01_7016_d902_aba0)));
-    TokenCodec::new("test".parse().unwrap(), []).encode(&timestamps.collect())
+    TokenCodec::new("test".parse().unwrap()).encode(&timestamps.collect())
 }
 
 pub(super) fn all() -> Vec<Seed> {
@@ -174,7 +174,7 @@ pub(super) fn all() -> Vec<Seed> {
                 .map(|seen| fuzzing::context_text(seen).into_bytes()),
         ),
         valid("session-token", [token(&[]), token(&["us-east", "eu-west"])]),
-        rejected("session-token", [b"".to_vec(), token(&["moon"])]),
+        rejected("session-token", [b"".to_vec(), token(&["moon"])[1..].to_vec()]),
         rejected("context", bytes(&["", "AAAA", "6b017016d902aba0-us-east+"])),
         valid("cursor", [cursor.into_bytes()]),
         rejected("cursor", bytes(&["", "00"])),

@@ -166,8 +166,7 @@ pub(super) fn policy(input: &[u8]) -> Verdict {
 
 /// Round-trips the binary form of a session token.
 pub(super) fn session_token(input: &[u8]) -> Verdict {
-    let regions = ["us-east", "eu-west"].map(|name| name.parse::<RegionId>().expect("a valid name"));
-    let codec = TokenCodec::new("test".parse().expect("a valid name"), regions);
+    let codec = TokenCodec::new("test".parse().expect("a valid name"));
     let Ok(token) = codec.decode(input) else {
         return Verdict::Rejected;
     };

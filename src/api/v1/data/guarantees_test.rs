@@ -29,15 +29,19 @@ async fn responses_carry_a_reusable_session_token() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn token_of_region_that_is_not_listed_yet_waits() {
+    let server = TestServer::start().await;
+    let token = token("test", "moon", 1);
+    let response = server.send(GET, &[("Atoll-Session", &token)], "").await;
+    response.problem_containing(504, "timeout", "changes from moon");
+}
+
+#[tokio::test(start_paused = true)]
 async fn invalid_and_foreign_tokens_are_rejected() {
     let server = TestServer::start().await;
     for (token, expected) in [
         ("x".to_owned(), "not a session token"),
         (token("other", "us-east", 1), "another cluster"),
-        (
-            token("test", "moon", 1),
-            "a region that this cluster does not have",
-        ),
         (token("test", "us-east", u64::MAX), "years ahead"),
     ] {
         for target in [PUT, GET, "GET /v1/data/shop/registers"] {

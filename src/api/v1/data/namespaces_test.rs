@@ -345,10 +345,9 @@ async fn configuration_response_extends_the_session_token() {
     let headers = [("Atoll-Session", seen.as_str())];
     let response = server.send("PUT /v1/data/shop", &headers, "{}").await.expect(200);
     let bytes = URL_SAFE_NO_PAD.decode(response.header("atoll-session")).unwrap();
-    let regions = ["us-east", "eu-west"].map(|name| name.parse().unwrap());
-    let codec = TokenCodec::new("test".parse().unwrap(), regions);
+    let codec = TokenCodec::new("test".parse().unwrap());
     let token = codec.decode(&bytes).unwrap();
-    assert_eq!(token.timestamp(regions[1]), Hlc(7));
+    assert_eq!(token.timestamp("eu-west".parse().unwrap()), Hlc(7));
     let response = server
         .send("PUT /v1/data/shop", &[("Atoll-Session", "x")], "{}")
         .await;

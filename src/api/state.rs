@@ -16,6 +16,7 @@ use crate::coordinator::audit_head::AuditHeads;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::inspector::Inspector;
 use crate::coordinator::node_admin::NodeAdmin;
+use crate::coordinator::region_admin::RegionAdmin;
 use crate::coordinator::regions::Regions;
 use crate::coordinator::replication_admin::ReplicationAdmin;
 use crate::coordinator::sessions::Sessions;
@@ -85,6 +86,7 @@ pub(crate) struct ClusterApi {
     pub(crate) audit_heads: Arc<AuditHeads>,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) missing_objects: MissingObjects,
+    pub(crate) region_admin: Arc<RegionAdmin>,
     pub(crate) node_admin: Arc<NodeAdmin>,
     pub(crate) replication_admin: Arc<ReplicationAdmin>,
 }

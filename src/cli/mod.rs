@@ -41,6 +41,7 @@ mod nodes;
 mod object;
 mod records;
 mod recover;
+mod region;
 mod scrub;
 mod status;
 mod worker;
@@ -132,6 +133,9 @@ pub(crate) enum ClientCommand {
     /// Pause or resume the link to another region
     #[command(subcommand)]
     Link(link::LinkCommand),
+    /// Show or change the regions of the cluster
+    #[command(subcommand)]
+    Region(region::RegionCommand),
     /// Show, add, drain or remove nodes of the region, or recover from their loss
     #[command(subcommand)]
     Node(nodes::NodeCommand),
@@ -166,6 +170,7 @@ impl ClientCommand {
             Self::Repair(args) => scrub::repair(args, context).await,
             Self::Conflicts(args) => conflicts::run(args, context).await,
             Self::Link(command) => link::run(command, context).await,
+            Self::Region(command) => region::run(command, context).await,
             Self::Node(command) => nodes::run(command, context).await,
             Self::Key(command) => key::run(command, context).await,
             Self::Audit(command) => audit::run(command, context).await,

@@ -122,6 +122,7 @@ impl Assembly {
         let parts = CoordinatorParts {
             handles: Arc::clone(&partitions),
             shippers: Arc::clone(&shippers),
+            region_table: Arc::clone(&joined.regions),
             raft: raft.clone(),
             max_staleness: cluster.http.max_staleness,
             credentials: hooks.credentials,

@@ -21,6 +21,7 @@ use crate::health::scrub::ScrubState;
 use crate::maintenance::watch::LagObserver;
 use crate::model::health::RegionState;
 use crate::model::ids::RegionId;
+use crate::model::region_list::RegionList;
 use crate::model::replication::resync::ResyncProgress;
 use crate::model::rows::{ConflictOutcome, LossReason};
 use crate::node::metrics_page::{Page, label};
@@ -119,6 +120,7 @@ impl NodeMetrics {
         self.render_commits(&mut page);
         self.render_lag(&mut page);
         render_links(&mut page, &handles.status.peers());
+        render_regions(&mut page, handles.peers.list());
         render_batches(&mut page, &handles.peers, &handles.violations);
         render_health(&mut page, &handles.health_checker.check(), &handles.health);
         render_repairs(
@@ -174,6 +176,15 @@ fn peer_label(peer: RegionId) -> String {
 
 fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
+}
+
+fn render_regions(page: &mut Page, list: &RegionList) {
+    page.help("Epoch of the region list that this node follows")
+        .gauge("region_list_epoch", list.epoch());
+    page.help("Regions that count in global quorums")
+        .gauge("region_list_voters", list.voters().count());
+    page.help("Regions that are joining, leaving or being evicted")
+        .gauge("region_list_changing", list.changing().count());
 }
 
 fn render_links(page: &mut Page, peers: &[PeerView]) {

@@ -44,6 +44,8 @@ mod purge_test;
 mod quota_test;
 #[cfg(test)]
 mod raft_restart_test;
+#[cfg(test)]
+mod regions_test;
 mod reloadable_server;
 mod request_metrics;
 #[cfg(test)]

@@ -32,7 +32,7 @@ fn request_handler(service: &Arc<TestService>) -> Responder {
 fn start_server() -> ServedStream {
     let service = TestService::new();
     let (stream, far) = memory_stream();
-    let serving = serve_stream(request_handler(&service), Arc::new(introduction("n2")), far);
+    let serving = serve_stream(request_handler(&service), None, Arc::new(introduction("n2")), far);
     let serving = tokio::spawn(serving);
     ServedStream {
         stream,
@@ -218,6 +218,7 @@ async fn request_canceled_mid_frame_keeps_connection_open() {
     far.receiver = Box::new(TruncatedReceiver);
     let serving = serve_stream(
         request_handler(&TestService::new()),
+        None,
         Arc::new(introduction("n2")),
         far,
     );
@@ -227,7 +228,7 @@ async fn request_canceled_mid_frame_keeps_connection_open() {
 #[tokio::test]
 async fn repeated_rejection_is_logged_once() {
     let one = Region::new().start("n1", &[]);
-    let listener = &one.peers.listener;
+    let listener = &one.peers.dialers.listener;
     let (two, three) = (node_id("n2"), node_id("n3"));
     assert!(listener.record_rejection(two, "a"));
     assert!(!listener.record_rejection(two, "a"));

@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use parking_lot::Mutex;
 
 use crate::model::health::{PeerInput, RegionState, median_ms};
-use crate::model::ids::{NodeId, PartitionCount, PartitionId, RegionId, ReplicaId, Seq};
+use crate::model::ids::{Incarnation, NodeId, PartitionCount, PartitionId, RegionId, ReplicaId, Seq};
 use crate::model::replication::catch_up::CatchUpRate;
 use crate::model::replication::lag::{Lag, LagTracker};
 use crate::model::replication::leadership::{self, LeadershipClaim};
@@ -196,6 +196,15 @@ impl PeerRegion {
         let incarnation = leader.incarnation().unwrap_or(term.incarnation());
         let is_authoritative = incarnation == replica.incarnation && leader.is_reachable(now, timeout_ms);
         is_authoritative.then(|| self.watermark(partition).get(replica))
+    }
+
+    /// Returns the incarnation under which the region writes to a partition, if its leader is known.
+    pub fn incarnation(&self, partition: PartitionId) -> Option<Incarnation> {
+        let reported: Vec<Arc<LeadershipClaim>> = self.links.iter().map(|link| link.leads()).collect();
+        let leader = leadership::leader(reported.iter().map(Arc::as_ref), partition)?;
+        let from_term = reported[leader].term(partition)?.incarnation();
+        let incarnation = self.links[leader].incarnation().unwrap_or(from_term);
+        (incarnation >= Incarnation::FIRST).then_some(incarnation)
     }
 
     /// Returns whether a message from any of the region's nodes arrived within the last

@@ -243,7 +243,7 @@ async fn region_grows_and_shrinks_online() {
         .expect(1)
         .expect_stderr(&[
             "the configuration was not reloaded",
-            "region us-east was added or removed",
+            "is no longer listed in region us-east",
         ]);
     for node in first {
         node.edit_config(|_| all.clone());

@@ -14,6 +14,7 @@ use crate::api::v1::cluster::keys::AccessKeys;
 use crate::api::v1::cluster::missing_objects::MissingObjectPage;
 use crate::api::v1::cluster::nodes::Nodes;
 use crate::api::v1::cluster::recovery::Recovery;
+use crate::api::v1::cluster::regions::Regions;
 use crate::api::v1::cluster::scrub::Scrub;
 use crate::api::v1::cluster::workers::Workers;
 use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
@@ -234,6 +235,21 @@ impl Client {
     pub(crate) async fn status(&self, region: Option<&str>) -> Result<WithRawJson<NodeStatus>, ClientError> {
         let path = RequestPath::new("/v1/cluster/status").query_optional("region", region);
         self.request_json(Method::GET, path, "get the status").await
+    }
+
+    pub(crate) async fn regions(&self) -> Result<WithRawJson<Regions>, ClientError> {
+        let path = RequestPath::new("/v1/cluster/regions");
+        self.request_json(Method::GET, path, "list the regions").await
+    }
+
+    /// Adds a region. `nodes` is a comma-separated list of `NAME=HOST:PORT`.
+    pub(crate) async fn add_region(&self, region: RegionId, nodes: Option<&str>) -> Result<(), ClientError> {
+        let path = RequestPath::new("/v1/cluster/regions")
+            .query("region", region.as_str())
+            .query_optional("nodes", nodes);
+        let operation = || format!("add region {region}");
+        self.send(Request::new(Method::POST, path), &operation).await?;
+        Ok(())
     }
 
     pub(crate) async fn workers(&self) -> Result<WithRawJson<Workers>, ClientError> {

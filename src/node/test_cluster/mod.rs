@@ -285,6 +285,15 @@ impl TestCluster {
         self.nodes.sort_by_key(|node| node.id);
     }
 
+    /// Like [`Self::start_nodes`], but with empty disks that need a resync, as in production.
+    pub(crate) async fn start_new_nodes(&mut self, names: &[&str]) {
+        for name in names {
+            self.replace_disk(name, Disk::default());
+            self.stopped_before.insert(node_id(name));
+        }
+        self.start_nodes(names).await;
+    }
+
     /// Starts a configured node and adds it to the region of the first running node. `meanwhile`
     /// runs concurrently, on the cluster without the new node.
     pub(crate) async fn add_node(&mut self, name: &str, meanwhile: impl AsyncFnOnce(&Self)) {

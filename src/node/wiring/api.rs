@@ -62,6 +62,7 @@ pub(crate) fn build(
         audit_heads: Arc::clone(&coordinator.audit_heads),
         inspector: Arc::clone(&coordinator.inspector),
         missing_objects: MissingObjects(objects.clone()),
+        region_admin: Arc::clone(&coordinator.region_admin),
         node_admin: Arc::clone(&coordinator.node_admin),
         replication_admin: Arc::clone(&coordinator.replication_admin),
     };

@@ -24,10 +24,12 @@ use crate::coordinator::home_claims::HomeClaims;
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::inspector::Inspector;
 use crate::coordinator::local_chunks::LocalChunks;
+use crate::coordinator::membership::Membership;
 use crate::coordinator::node_admin::NodeAdmin;
 use crate::coordinator::node_forwarder::NodeForwarder;
 use crate::coordinator::peers::PeerHandler;
 use crate::coordinator::reader::Reader;
+use crate::coordinator::region_admin::RegionAdmin;
 use crate::coordinator::regions::Regions;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::replication_admin::ReplicationAdmin;
@@ -43,6 +45,7 @@ use crate::ports::link::CredentialsFn;
 use crate::region::RaftHandles;
 use crate::replication::shipper::Shippers;
 use crate::supervision::Supervisor;
+use crate::topology::region_table::RegionTable;
 use crate::wire::session::TokenCodec;
 
 /// Creates a shared component. Each field is cloned from the node's handle or the local
@@ -60,6 +63,7 @@ macro_rules! component {
 pub(crate) struct CoordinatorParts {
     pub(crate) handles: Arc<[PartitionHandle]>,
     pub(crate) shippers: Arc<Shippers>,
+    pub(crate) region_table: Arc<RegionTable>,
     pub(crate) raft: Option<RaftHandles>,
     pub(crate) max_staleness: Duration,
     pub(crate) credentials: CredentialsFn,
@@ -81,6 +85,8 @@ pub(crate) struct Coordinator {
     pub(crate) access_keys: Arc<AccessKeys>,
     pub(crate) audit_heads: Arc<AuditHeads>,
     pub(crate) inspector: Arc<Inspector>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) region_admin: Arc<RegionAdmin>,
     pub(crate) node_admin: Arc<NodeAdmin>,
     pub(crate) replication_admin: Arc<ReplicationAdmin>,
     handovers: Arc<Handovers>,
@@ -95,7 +101,7 @@ pub(crate) struct Coordinator {
 pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let (handles, shippers, raft) = (parts.handles, parts.shippers, parts.raft);
     let (credentials, configuration) = (parts.credentials, parts.configuration);
-    let max_staleness = parts.max_staleness;
+    let (max_staleness, region_table) = (parts.max_staleness, parts.region_table);
     let router = raft.as_ref().map(|raft| Arc::clone(&raft.router));
     let read_index = raft.as_ref().map(|raft| Arc::clone(&raft.reads));
     let leader_writes = raft.as_ref().map(|raft| Arc::clone(&raft.writes));
@@ -155,6 +161,11 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{database, local_replica, groups, partitions, namespaces, quotas}, handles, admitter);
     let inspector = component!(Inspector: node.{identity, status}, credentials, executor);
     let node_admin = component!(NodeAdmin: node.{identity, local_replica, peers}, raft, configuration);
+    let membership = component!(Membership:
+        node.{identity, clock, peers, nodes, groups},
+        region_table, raft, replicas, agreement, executor, inspector);
+    let region_admin = component!(RegionAdmin:
+        node.{identity, peers, groups, partitions, local_replica}, region_table, membership);
     let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub});
     let local_chunks = component!(LocalChunks:
         node.{identity, clock, chunks, peers, groups, partitions, admissions, quotas, violations});
@@ -179,6 +190,8 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         access_keys,
         audit_heads,
         inspector,
+        membership,
+        region_admin,
         node_admin,
         replication_admin,
         handovers,
@@ -192,6 +205,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
 pub(crate) fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supervisor) {
     let executor = Arc::clone(&coordinator.executor);
     Arc::clone(&coordinator.handovers).start(executor, supervisor);
+    Arc::clone(&coordinator.region_admin).start(supervisor);
     Arc::clone(&coordinator.access_keys).start(supervisor);
     Arc::clone(&coordinator.usage_refresher).start(supervisor);
     Arc::clone(&coordinator.dropped_data).start(supervisor);

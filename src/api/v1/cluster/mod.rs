@@ -11,6 +11,7 @@ pub(crate) mod keys;
 pub(crate) mod missing_objects;
 pub(crate) mod nodes;
 pub(crate) mod recovery;
+pub(crate) mod regions;
 mod remote_region;
 pub(crate) mod scrub;
 mod status;
@@ -115,6 +116,21 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Any changes are being applied",
         json::<configuration::Configuration>(),
     ),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/regions",
+        "Lists the cluster's regions with their state, epoch, incarnation and progress.",
+        Handler::Operators("region.list", |api, _| Box::pin(regions::list(api))),
+    )
+    .responses(200, "The regions", json::<regions::Regions>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/regions",
+        "Adds a region. It joins as a learner, resyncs, and becomes active once it has caught up.",
+        Handler::Operators("region.add", |api, http| Box::pin(regions::add(api, http))),
+    )
+    .query(&[Text("region", "Name of the new region"), NODES])
+    .responses(202, "The region is joining", json::<regions::Regions>()),
     Endpoint::new(
         Get,
         "/v1/cluster/nodes",
@@ -312,6 +328,12 @@ const REGION: &[Parameter] = &[Text(
     "region",
     "The region to query. Defaults to this node's region",
 )];
+
+const NODES: Parameter = Text(
+    "nodes",
+    "The region's nodes and their QUIC addresses, as comma-separated `NAME=HOST:PORT`. Defaults to \
+     the nodes in this node's regions.toml",
+);
 
 /// Maximum body size of an access key request: a policy plus the enclosing JSON.
 const KEY_BODY_BYTES_MAX: usize = limits::POLICY_BYTES_MAX + 1024;

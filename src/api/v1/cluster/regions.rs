@@ -1,0 +1,126 @@
+//! Endpoints for listing and adding regions while the cluster stays online.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use utoipa::ToSchema;
+
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::responses;
+use crate::api::state::ClusterApi;
+use crate::api::v1::data::data_headers::DataHeaders;
+use crate::config::HostPort;
+use crate::coordinator::region_admin::RegionView;
+use crate::model::region_list::NodeAddress;
+
+/// Default time for a membership change, which takes several round trips between regions.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The regions of the cluster.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Regions {
+    /// Version of the region list, which every membership change increments. 0 while a new node
+    /// has only the list from its regions.toml.
+    pub(crate) epoch: u32,
+    /// Number of partitions in the cluster.
+    pub(crate) partitions: u16,
+    /// The current and former regions, in the order in which they were added.
+    pub(crate) regions: Vec<Region>,
+}
+
+/// A current or former region, as observed by the responding node.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Region {
+    /// Region name.
+    pub(crate) region: String,
+    /// `joining`, `active`, `leaving`, `evicting` or `removed`.
+    pub(crate) state: String,
+    /// Whether the region counts in global quorums.
+    pub(crate) voter: bool,
+    /// Names of the region's nodes.
+    pub(crate) nodes: Vec<String>,
+    /// The epoch that the region follows; null if the region is unreachable.
+    pub(crate) epoch: Option<u32>,
+    /// The incarnation under which the region writes; null if unknown.
+    pub(crate) incarnation: Option<u32>,
+    /// Number of partitions that the region has completely resynced and can serve.
+    pub(crate) ready_partitions: usize,
+    /// Number of changes that the responding node has applied and the region has not.
+    pub(crate) behind_changes: u64,
+}
+
+impl From<RegionView> for Region {
+    fn from(view: RegionView) -> Self {
+        Self {
+            region: view.entry.id.to_string(),
+            state: view.entry.state.to_string(),
+            voter: view.entry.state.is_voter(),
+            nodes: view.nodes.iter().map(ToString::to_string).collect(),
+            epoch: view.epoch.map(|epoch| epoch.0),
+            incarnation: view.incarnation.map(|incarnation| incarnation.0),
+            ready_partitions: view.ready_partitions,
+            behind_changes: view.behind_changes,
+        }
+    }
+}
+
+pub(super) async fn describe(api: &ClusterApi) -> Regions {
+    let (epoch, regions) = api.region_admin.list().await;
+    Regions {
+        epoch: epoch.0,
+        partitions: api.identity.partitions.get(),
+        regions: regions.into_iter().map(Region::from).collect(),
+    }
+}
+
+pub(super) async fn list(api: &ClusterApi) -> HttpResult {
+    Ok(responses::json(&describe(api).await))
+}
+
+pub(super) async fn add(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let name = http.query.text("region");
+    let name = name.ok_or_else(|| Problem::invalid("the query has no `region`: name the region to add"))?;
+    let region = name
+        .parse()
+        .map_err(|error| Problem::invalid(format!("in the query: {error}")))?;
+    api.region_admin
+        .add(region, nodes(http)?, deadline(api, http)?)
+        .await?;
+    Ok(responses::json_with_status(
+        StatusCode::ACCEPTED,
+        &describe(api).await,
+    ))
+}
+
+/// Returns the time by which a membership change must be chosen.
+pub(super) fn deadline(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Instant, Problem> {
+    let timeout = DataHeaders::parse(&api.sessions, http)?.timeout;
+    Ok(Instant::now() + timeout.unwrap_or(CHANGE_TIMEOUT))
+}
+
+/// Parses the `nodes` parameter, if present.
+pub(super) fn nodes(http: &HttpRequest<'_>) -> Result<Option<Vec<NodeAddress>>, Problem> {
+    let parse = |text: &str| {
+        let invalid = |reason: String| Problem::invalid(format!("node {text:?} is not valid: {reason}"));
+        let (node, address) = text
+            .split_once('=')
+            .ok_or_else(|| invalid("write NAME=HOST:PORT with the node's QUIC address".to_owned()))?;
+        let address: HostPort = address.parse().map_err(|error| invalid(format!("{error}")))?;
+        if address.is_unspecified() {
+            return Err(invalid(
+                "specify an address that other regions can dial".to_owned(),
+            ));
+        }
+        Ok(NodeAddress {
+            node: node.parse().map_err(|error| invalid(format!("{error}")))?,
+            address: address.to_string(),
+        })
+    };
+    let nodes = http.query.text("nodes");
+    nodes
+        .map(|nodes| nodes.split(',').map(parse).collect())
+        .transpose()
+}

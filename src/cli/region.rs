@@ -1,0 +1,140 @@
+//! `atoll region`: lists the cluster's regions and changes its membership online.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use comfy_table::presets;
+
+use crate::api::v1::cluster::regions::{Region, Regions};
+use crate::cli::client::Client;
+use crate::cli::client_command::Context;
+use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::text;
+use crate::config::ClusterConfig;
+use crate::model::ids::RegionId;
+
+/// Interval between progress checks during a membership change.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Subcommands of `region`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum RegionCommand {
+    /// List the regions with their state, epoch, incarnation and progress
+    List,
+    /// Add a region, which resyncs and then becomes active; no node needs a restart
+    #[command(
+        after_help = "Start the new region with empty data directories and a regions.toml that lists all regions.
+Then send this command to an active region.
+Example:
+  atoll region add sa-east --from regions.toml --endpoint http://127.0.0.1:8101"
+    )]
+    Add(JoinArgs),
+}
+
+/// Arguments that describe a region that joins the cluster.
+#[derive(Debug, Args)]
+pub(crate) struct JoinArgs {
+    /// Name of the region
+    pub(super) region: RegionId,
+    /// A node of the region and its QUIC address; repeat for each node [default: the nodes in the
+    /// endpoint's regions.toml]
+    #[arg(long = "node", value_name = "NAME=HOST:PORT")]
+    nodes: Vec<String>,
+    /// Read the region's nodes from this regions.toml
+    #[arg(long, value_name = "FILE", conflicts_with = "nodes")]
+    from: Option<PathBuf>,
+    /// Return once the region is joining, without waiting until it is active
+    #[arg(long)]
+    pub(super) no_wait: bool,
+}
+
+impl JoinArgs {
+    /// Returns the nodes in the format of the API's `nodes` parameter, if any were specified.
+    pub(super) fn nodes(&self) -> Result<Option<String>, CliError> {
+        let Some(path) = &self.from else {
+            return Ok((!self.nodes.is_empty()).then(|| self.nodes.join(",")));
+        };
+        let config = ClusterConfig::load(path)?;
+        let nodes = config.region(&self.region)?.nodes().iter();
+        let nodes: Vec<String> = nodes.map(|node| format!("{}={}", node.id, node.quic)).collect();
+        Ok(Some(nodes.join(",")))
+    }
+}
+
+/// Runs `region`.
+pub(crate) async fn run(command: RegionCommand, context: &mut Context) -> Result<Outcome, CliError> {
+    let client = context.connection.client()?;
+    match command {
+        RegionCommand::List => {}
+        RegionCommand::Add(args) => {
+            client.add_region(args.region, args.nodes()?.as_deref()).await?;
+            if !args.no_wait {
+                wait_until_active(&client, args.region).await?;
+            }
+        }
+    }
+    let (raw, regions) = client.regions().await?;
+    context.show(&raw, &table(&regions))?;
+    Ok(Outcome::Success)
+}
+
+/// Waits until a joining region is active. Prints progress while waiting.
+pub(super) async fn wait_until_active(client: &Client, name: RegionId) -> Result<(), CliError> {
+    let mut last_reported = None;
+    loop {
+        let (_, list) = client.regions().await?;
+        let region = list.regions.iter().find(|found| found.region == name.as_str());
+        let Some(region) = region.filter(|region| region.voter || region.state == "joining") else {
+            return Err(CliError::Input(format!(
+                "region {name} was removed before it became active: see `atoll region list`"
+            )));
+        };
+        if region.voter {
+            return Ok(());
+        }
+        let stage = Some((region.epoch.is_some(), region.ready_partitions));
+        if std::mem::replace(&mut last_reported, stage) != stage {
+            note(&format!("{name}: {}", progress(region, list.partitions)));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn progress(region: &Region, partitions: u16) -> String {
+    match (region.state.as_str(), region.epoch) {
+        ("removed" | "evicting", _) => "-".to_owned(),
+        ("joining", None) => "waiting for its nodes to connect; see `atoll status`".to_owned(),
+        (_, None) => "unreachable".to_owned(),
+        _ if region.ready_partitions < usize::from(partitions) => {
+            format!("{} of {partitions} partitions are ready", region.ready_partitions)
+        }
+        _ if region.behind_changes > 0 => format!("{} changes behind", region.behind_changes),
+        _ => "up to date".to_owned(),
+    }
+}
+
+fn table(list: &Regions) -> String {
+    let mut table = text::table(
+        &["region", "state", "nodes", "epoch", "incarnation", "progress"],
+        2..5,
+    );
+    table.load_preset(presets::NOTHING);
+    let optional = |number: Option<u32>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
+    for region in &list.regions {
+        table.add_row([
+            region.region.clone(),
+            region.state.clone(),
+            region.nodes.len().to_string(),
+            optional(region.epoch),
+            optional(region.incarnation),
+            progress(region, list.partitions),
+        ]);
+    }
+    let voters = list.regions.iter().filter(|region| region.voter).count();
+    let (epoch, majority) = (list.epoch, voters / 2 + 1);
+    format!(
+        "{}\nepoch {epoch}; a global quorum is {majority} of {voters} regions",
+        table.trim_fmt()
+    )
+}

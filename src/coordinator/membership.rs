@@ -1,0 +1,384 @@
+//! Changes the cluster's region list by agreement among a majority of regions (decision 0064).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::coordinator::agreement::{Agreement, Decision, Outcome};
+use crate::coordinator::executor::Executor;
+use crate::coordinator::global_quorum::query_region_vectors;
+use crate::coordinator::inspector::Inspector;
+use crate::coordinator::replicas::Replicas;
+use crate::model::errors::RegionError;
+use crate::model::ids::{PartitionId, RegionId};
+use crate::model::partition_set::PartitionScope;
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::region_list::{Epoch, RegionList, RegionListError};
+use crate::model::vector::VersionVector;
+use crate::peers::region_lists;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::ports::link::Connection;
+use crate::region::RaftHandles;
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::node_table::NodeTable;
+use crate::topology::peer_node::PeerNode;
+use crate::topology::peer_region::PeerRegion;
+use crate::topology::peer_regions::PeerRegions;
+use crate::topology::region_table::RegionTable;
+use crate::wire::region_list::{decode_region_list, encode_region_list};
+
+/// Interval between checks of a condition that depends on other regions.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum wait for one node to persist the list. Allows for a round trip and a slow fsync.
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The version vector of every partition.
+pub(crate) type Vectors = BTreeMap<PartitionId, VersionVector>;
+
+/// A node's response to a new region list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Receipt {
+    Persisted,
+    /// The node is connected, but did not persist the list in time.
+    Failed,
+    Unreachable,
+}
+
+/// Proposes and publishes changes to the region list.
+pub(crate) struct Membership {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) nodes: Arc<NodeTable>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) region_table: Arc<RegionTable>,
+    /// `None` in a single-node region.
+    pub(crate) raft: Option<RaftHandles>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) agreement: Arc<Agreement>,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) inspector: Arc<Inspector>,
+}
+
+impl Membership {
+    /// Applies `transition` to the latest list, and returns the new list once a majority of the
+    /// voters has chosen it. If another change is chosen first, `transition` is applied again to
+    /// the result of that change.
+    ///
+    /// # Errors
+    /// Fails if the transition is not valid, the local region is not a voter, or no majority has
+    /// responded by `deadline`.
+    pub(crate) async fn change(
+        &self,
+        deadline: Instant,
+        transition: impl Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync,
+    ) -> Result<Arc<RegionList>, RegionError> {
+        Box::pin(self.decide(deadline, false, &transition)).await
+    }
+
+    /// Like [`Self::change`], but if no majority of the voters is reachable, the reachable voters
+    /// decide alone. This splits the cluster if the other regions are still running.
+    pub(crate) async fn force_change(
+        &self,
+        deadline: Instant,
+        transition: impl Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync,
+    ) -> Result<Arc<RegionList>, RegionError> {
+        Box::pin(self.decide(deadline, true, &transition)).await
+    }
+
+    async fn decide(
+        &self,
+        deadline: Instant,
+        may_force: bool,
+        transition: &(dyn Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync),
+    ) -> Result<Arc<RegionList>, RegionError> {
+        loop {
+            let list = self.changeable_list()?;
+            let next = transition(&list)?;
+            let (mut voters, mut subject): (Vec<RegionId>, _) = (list.voters().collect(), "regions");
+            let reachable: Vec<RegionId> = list.voters().filter(|region| self.is_reachable(region)).collect();
+            if may_force && reachable.len() < list.majority() {
+                (voters, subject) = (reachable, "regions-forced");
+                self.publish(deadline).await;
+            } else {
+                tokio::select! {
+                    biased;
+                    () = self.peers.wait_for_epoch_after(list.epoch()) => continue,
+                    settled = self.settle(&list, &next, deadline) => settled?,
+                }
+            }
+            if self.peers.list().epoch() > list.epoch() {
+                continue;
+            }
+            let decision = Decision {
+                subject,
+                instance: u64::from(next.epoch().0),
+                voters: &voters,
+            };
+            let proposal = encode_region_list(&next).into();
+            let outcome = self
+                .agreement
+                .decide(decision, proposal, self.executor.as_ref(), deadline)
+                .await;
+            let Outcome::Chosen(chosen) = outcome.map_err(outcome_unknown)? else {
+                // The next round fetches the newer list from the voters.
+                if Instant::now() >= deadline {
+                    return Err(RegionError::unavailable(
+                        "this region has not received the latest region list: nothing was changed; try again",
+                    ));
+                }
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            let chosen = Arc::new(decode_region_list(&chosen)?);
+            self.region_table.adopt(&chosen);
+            self.publish(deadline).await;
+            if *chosen == next {
+                return Ok(chosen);
+            }
+            if self.peers.list().epoch() <= list.epoch() {
+                return Err(RegionError::Internal(format!(
+                    "the regions chose {chosen}, which does not follow {list}"
+                )));
+            }
+        }
+    }
+
+    /// Records the provisional list as the cluster's first list once the initial resync has shown
+    /// that no region has a recorded list.
+    pub(super) fn record_first_list(&self) {
+        let list = self.peers.list();
+        if list.is_provisional() && self.groups.is_resynced(SYSTEM_PARTITION) {
+            self.region_table
+                .adopt(&Arc::new(RegionList::clone(list).recorded()));
+        }
+    }
+
+    fn changeable_list(&self) -> Result<Arc<RegionList>, RegionError> {
+        self.record_first_list();
+        let (list, local) = (Arc::clone(self.peers.list()), self.identity.region);
+        if list.is_provisional() {
+            return Err(RegionError::unavailable(format!(
+                "{local} has not yet reached the other regions in its regions.toml: nothing was \
+                 changed; send the request to an active region"
+            )));
+        }
+        if !list.is_voter(&local) {
+            return Err(RegionError::Conflict(format!(
+                "{local} is not an active region of the cluster at {list}: nothing was changed; \
+                 send the request to an active region"
+            )));
+        }
+        Ok(list)
+    }
+
+    /// Returns whether `region` is the local region or a linked region that is responding.
+    pub(crate) fn is_reachable(&self, region: &RegionId) -> bool {
+        let is_up = |peer: &Arc<PeerRegion>| {
+            peer.is_reachable(self.clock.tick(), self.peers.timeout_ms())
+                && !self.peers.connections(region).is_empty()
+        };
+        *region == self.identity.region || self.peers.region(region).is_some_and(is_up)
+    }
+
+    /// Waits until it is safe to replace `list` with `next`.
+    ///
+    /// Only the majorities of consecutive lists intersect. A majority must therefore have stopped
+    /// using earlier lists, and must have the writes that were acknowledged under them. A learner
+    /// that becomes a voter must have those writes too.
+    async fn settle(
+        &self,
+        list: &RegionList,
+        next: &RegionList,
+        deadline: Instant,
+    ) -> Result<(), RegionError> {
+        self.publish_to_majority(list, deadline).await?;
+        if list.voters().eq(next.voters()) {
+            return Ok(());
+        }
+        let replicating = async {
+            let wanted = self.acknowledged_writes(list, next).await;
+            let mut voters: FuturesUnordered<_> = list
+                .voters()
+                .map(|region| self.wait_until_applied(region, &wanted))
+                .collect();
+            for _ in 0..list.majority() {
+                voters.next().await;
+            }
+            drop(voters);
+            if let Some(promoted) = next.voters().find(|region| !list.is_voter(region)) {
+                self.wait_until_applied(promoted, &wanted).await;
+            }
+        };
+        timeout_at(deadline, Box::pin(replicating)).await.map_err(|_| {
+            RegionError::unavailable(
+                "the regions did not replicate their earlier writes in time: nothing was changed; \
+                 check the lag in `atoll status` and try again",
+            )
+        })
+    }
+
+    /// Publishes the current list until a majority of its voters follows it on all reachable nodes.
+    async fn publish_to_majority(&self, list: &RegionList, deadline: Instant) -> Result<(), RegionError> {
+        loop {
+            let receipts = self.collect_receipts(deadline).await;
+            let has = |region, receipt| {
+                receipts
+                    .iter()
+                    .any(|(node, found)| (node.region, *found) == (region, receipt))
+            };
+            let is_missing =
+                |region: &RegionId| !has(*region, Receipt::Persisted) || has(*region, Receipt::Failed);
+            let missing: Vec<String> = list
+                .voters()
+                .filter(is_missing)
+                .map(|id| id.to_string())
+                .collect();
+            let (count, majority) = (list.voters().count(), list.majority());
+            if count - missing.len() >= majority {
+                return Ok(());
+            }
+            if Instant::now() + RETRY_INTERVAL >= deadline {
+                return Err(RegionError::unavailable(format!(
+                    "a membership change needs a majority of regions ({majority} of {count}), but {} \
+                     did not respond: nothing was changed",
+                    missing.join(", ")
+                )));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns version vectors that cover every write acknowledged by a majority of `list`. Omits
+    /// the writes of regions that are not in `next`, because an eviction transfers those itself.
+    async fn acknowledged_writes(&self, list: &RegionList, next: &RegionList) -> Vectors {
+        let mut reports: FuturesUnordered<_> =
+            list.voters().map(|region| self.region_vectors(region)).collect();
+        let mut wanted = Vectors::new();
+        for _ in 0..list.majority() {
+            for (partition, vector) in reports.next().await.unwrap_or_default() {
+                let kept = vector.iter().filter(|dot| next.is_linked(&dot.replica.region));
+                wanted.entry(partition).or_default().merge(&kept.collect());
+            }
+        }
+        wanted
+    }
+
+    async fn wait_until_applied(&self, region: RegionId, wanted: &Vectors) {
+        let empty = VersionVector::new();
+        loop {
+            let applied = self.region_vectors(region).await;
+            if wanted
+                .iter()
+                .all(|(id, vector)| applied.get(id).unwrap_or(&empty).covers_all(vector))
+            {
+                return;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns the changes that the local region or a linked region has durably applied. Retries
+    /// until every partition has been reported, so the caller must apply a timeout.
+    pub(crate) async fn region_vectors(&self, region: RegionId) -> Vectors {
+        let partitions = self.identity.partitions;
+        loop {
+            if let Some(peer) = self.peers.region(&region) {
+                return query_region_vectors(peer, Vec::new(), partitions.ids().collect()).await;
+            }
+            let held = PartitionScope::Subset(partitions.ids().filter(|id| self.groups.holds(*id)).collect());
+            if region == self.identity.region
+                && self.replicas.catch_up_with_region(held).await.is_ok()
+                && let Ok(digest) = Box::pin(self.inspector.digest()).await
+            {
+                let vectors = digest.partitions.into_iter().map(|(_, vector)| vector);
+                return partitions.ids().zip(vectors).collect();
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Sends the current list to the nodes of all linked regions, including the local region.
+    /// Returns the nodes that did not confirm that they have persisted it.
+    pub(crate) async fn publish(&self, deadline: Instant) -> Vec<PeerNode> {
+        let receipts = self.collect_receipts(deadline).await.into_iter();
+        let unconfirmed = receipts.filter(|(_, receipt)| *receipt != Receipt::Persisted);
+        unconfirmed.map(|(node, _)| node).collect()
+    }
+
+    async fn collect_receipts(&self, deadline: Instant) -> Vec<(PeerNode, Receipt)> {
+        let (epoch, deadline) = (
+            self.peers.list().epoch(),
+            deadline.min(Instant::now() + NODE_TIMEOUT),
+        );
+        let mut requests = Vec::new();
+        for (node, connection) in self.other_nodes() {
+            requests.push(async move {
+                let Some(connection) = connection else {
+                    return (node, Receipt::Unreachable);
+                };
+                let exchange = region_lists::exchange(&self.region_table, connection.as_ref());
+                match timeout_at(deadline, exchange).await {
+                    Ok(Ok(persisted)) if persisted >= epoch => (node, Receipt::Persisted),
+                    _ => (node, Receipt::Failed),
+                }
+            });
+        }
+        let mut receipts = join_all(requests).await;
+        let (region, node) = (self.identity.region, self.identity.node);
+        let receipt = match timeout(NODE_TIMEOUT, self.region_table.durable_list()).await {
+            Ok(Ok(_)) => Receipt::Persisted,
+            _ => Receipt::Failed,
+        };
+        receipts.push((PeerNode { region, node }, receipt));
+        receipts
+    }
+
+    /// Returns every other node of the linked regions, with a connection if the node is reachable.
+    fn other_nodes(&self) -> Vec<(PeerNode, Option<Arc<dyn Connection>>)> {
+        let (now, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
+        let mut nodes = Vec::new();
+        for link in self.peers.links() {
+            nodes.push((
+                link.peer(),
+                link.outbound().filter(|_| link.is_reachable(now, timeout_ms)),
+            ));
+        }
+        if let Some(raft) = &self.raft {
+            let (region, reachable) = (self.identity.region, raft.router.reachable_peers());
+            for node in self.nodes.ids() {
+                let connection = raft.client.connection(node).ok();
+                nodes.push((
+                    PeerNode { region, node },
+                    connection.filter(|_| reachable.contains(&node)),
+                ));
+            }
+        }
+        nodes
+    }
+
+    /// Returns the epoch that `region` follows, or `None` if the region is unreachable.
+    pub(super) async fn epoch_of(&self, region: RegionId) -> Option<Epoch> {
+        if region == self.identity.region {
+            return Some(self.peers.list().epoch());
+        }
+        let connections = self.peers.connections(&region);
+        let connection = connections.first().filter(|_| self.is_reachable(&region))?;
+        let exchange = region_lists::exchange(&self.region_table, connection.as_ref());
+        timeout(NODE_TIMEOUT, exchange).await.ok()?.ok()
+    }
+}
+
+/// Adds that a proposal without a majority may still be chosen in a later round.
+fn outcome_unknown(error: RegionError) -> RegionError {
+    RegionError::Unavailable {
+        reason: format!("{error}: the change may still take effect; check `atoll region list`"),
+        outcome_unknown: true,
+    }
+}

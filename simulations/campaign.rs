@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use crate::evidence::Violation;
 use crate::lost_quorum;
 use crate::mix::Mix;
+use crate::regions;
 use crate::rollback;
 use crate::run::{Report, run};
 use crate::splits;
@@ -146,6 +147,8 @@ pub enum Campaign {
     Splits,
     /// Recovery from the permanent loss of a quorum.
     LostQuorums,
+    /// Regions that join the cluster.
+    Regions,
 }
 
 impl Campaign {
@@ -156,6 +159,7 @@ impl Campaign {
             Self::Rollbacks => rollback::mix(seed),
             Self::Splits => splits::mix(seed),
             Self::LostQuorums => lost_quorum::mix(seed),
+            Self::Regions => regions::mix(seed),
         }
     }
 
@@ -167,6 +171,7 @@ impl Campaign {
             Self::Rollbacks => (&rollback::REQUIRED, rollback::SEEDS_THAT_REACH_ALL),
             Self::Splits => (&splits::REQUIRED, 3 * splits::CYCLE),
             Self::LostQuorums => (&lost_quorum::REQUIRED, lost_quorum::SEEDS_THAT_REACH_ALL),
+            Self::Regions => (&regions::REQUIRED, regions::SEEDS_THAT_REACH_ALL),
         }
     }
 }
@@ -368,6 +373,7 @@ pub fn show_failure(report: &Report) {
     let nodes = match report.nodes {
         _ if report.is_split_campaign => " --splits".to_owned(),
         _ if report.is_quorum_lost => " --lost-quorums".to_owned(),
+        _ if report.is_region_campaign => " --regions".to_owned(),
         _ if report.is_rollback => " --rollbacks".to_owned(),
         1 => String::new(),
         nodes => format!(" --nodes {nodes}"),

@@ -107,16 +107,18 @@ impl Chaos {
         let Some(isolation) = self.isolation.take_if(is_due) else {
             return;
         };
-        let region = world.regions()[isolation.region];
         world.recorder().reached("link cut off by its scenario");
-        for site in world.sites_of(region) {
-            for peer in world.sites().into_iter().filter(|peer| peer.region != region) {
-                for (from, to) in [(site, peer), (peer, site)] {
-                    world.fabric().set_blocked(from, to, true);
-                    let heals = Moment::after(isolation.until);
-                    self.remedies.push((heals, Remedy::Heal(from, to)));
-                }
-            }
+        let region = world.regions()[isolation.region];
+        self.separate(world, &[region], Moment::after(isolation.until));
+    }
+
+    /// Partitions `regions` from all other regions until `heals`.
+    pub fn separate(&mut self, world: &World, regions: &[RegionId], heals: Moment) {
+        let sites = world.sites().into_iter();
+        let (near, far): (Vec<Site>, Vec<Site>) = sites.partition(|site| regions.contains(&site.region));
+        for (from, to) in both_ways(pairs(&near, &far)) {
+            world.fabric().set_blocked(from, to, true);
+            self.remedies.push((heals, Remedy::Heal(from, to)));
         }
     }
 

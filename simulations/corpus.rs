@@ -10,6 +10,7 @@ use strum::IntoEnumIterator as _;
 use crate::campaign::{on_all_cores, run_and_trace_failure, show_failure};
 use crate::lost_quorum;
 use crate::mix::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, Mix};
+use crate::regions;
 use crate::rollback;
 use crate::run::run;
 use crate::scenarios::{outage_beyond_retention, with_stray_rows};
@@ -70,6 +71,18 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
     }
     if bug == Mutation::RebuildCommitsWholeLog {
         return lost_quorum::mix(seed);
+    }
+    if matches!(bug, Mutation::LearnerInQuorum | Mutation::ConcurrentRegionChanges) {
+        // Odd seeds add two regions and partition the first learner.
+        let mut mix = regions::mix(2 * seed - 1);
+        mix.faults = Faults::default();
+        mix.workload = Workload {
+            clients: 12,
+            keys: 2,
+            majority_percent: 100,
+            ..registers_only(&mix.workload)
+        };
+        return mix;
     }
     if let Some(case) = split_case(bug) {
         return case.mix(seed.saturating_sub(1));

@@ -31,6 +31,7 @@ mod mix;
 mod nodes;
 mod objects;
 mod operator;
+mod regions;
 mod rollback;
 mod run;
 mod scenarios;
@@ -76,6 +77,9 @@ struct Arguments {
     /// Destroy the majority of a Raft group, and recover the region.
     #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "mutations", "scenarios", "scenario", "bug"])]
     lost_quorums: bool,
+    /// Add regions to a running cluster.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "mutations", "scenarios", "scenario", "bug"])]
+    regions: bool,
     /// Run each seed twice to check determinism.
     #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations", "scenarios"])]
     twice: bool,
@@ -118,6 +122,7 @@ fn main() -> ExitCode {
         true => Campaign::Rollbacks,
         false if arguments.lost_quorums => Campaign::LostQuorums,
         false if arguments.splits => Campaign::Splits,
+        false if arguments.regions => Campaign::Regions,
         false => Campaign::Faults { nodes },
     };
     let passed = match arguments.seed {

@@ -109,6 +109,8 @@ pub struct Mix {
     pub tick: Duration,
     pub heartbeat_ms: u64,
     pub regions: u64,
+    /// Number of regions, counted from the last, that [`crate::regions`] adds during the run.
+    pub joining_regions: u64,
     /// Nodes per region.
     pub nodes: u64,
     /// Replicas per partition, capped at the number of nodes in the region.
@@ -173,6 +175,7 @@ impl Mix {
             tick: TICK,
             heartbeat_ms: 200,
             regions,
+            joining_regions: 0,
             nodes: 1,
             replicas: DEFAULT_REPLICAS,
             partitions: *dice.pick(&[1, 1, 2, 4, 8]),
@@ -261,13 +264,15 @@ impl Mix {
         self
     }
 
-    /// Returns the initial node numbers of each region.
+    /// Returns the initial node numbers of each founding region.
     pub fn initial_nodes(&self) -> Vec<BTreeSet<u64>> {
         let region_nodes = |number| match self.churn {
             Some(churn) if number < churn.growing_regions => [1].into(),
             _ => (1..=self.nodes).collect(),
         };
-        (0..self.regions).map(region_nodes).collect()
+        (0..self.regions - self.joining_regions)
+            .map(region_nodes)
+            .collect()
     }
 
     /// Returns a configuration that lists every machine, including spares.

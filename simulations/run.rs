@@ -31,6 +31,7 @@ use crate::mix::Mix;
 use crate::nodes::NodeOperator;
 use crate::objects;
 use crate::operator::Operator;
+use crate::regions::RegionOperator;
 use crate::uploads::Uploads;
 use crate::workload::{Client, HOME_NAMESPACE, History, SIBLINGS_NAMESPACE, configure};
 use crate::world::network::{Path, Paths};
@@ -62,6 +63,7 @@ pub struct Report {
     pub is_rollback: bool,
     pub is_quorum_lost: bool,
     pub is_split_campaign: bool,
+    pub is_region_campaign: bool,
     pub violations: Vec<Violation>,
     pub situations: BTreeMap<&'static str, u64>,
     /// The most recent events, whereas `hash` covers all events. Empty if events were dropped.
@@ -108,13 +110,14 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     }
     bootstrap(mix, &mut world);
     let mut nodes = NodeOperator::new(mix, &world);
+    let mut regions = RegionOperator::start(mix, &mut world);
     let mut expected = None;
     let settled = match &mix.rollback {
         Some(rollback) => {
             expected = Some(rollback.run(mix, &mut world, (&mut chaos, &mut nodes)));
-            liveness_phase(mix, &mut world, (&mut chaos, &mut nodes), &history)
+            liveness_phase(mix, &mut world, (&mut chaos, &mut nodes, &mut regions), &history)
         }
-        None => run_workload(mix, &mut world, (&mut chaos, &mut nodes), &history),
+        None => run_workload(mix, &mut world, (&mut chaos, &mut nodes, &mut regions), &history),
     };
     let finals = gather(&mut world, &history);
     let (simulated, recorder) = (world.now().elapsed(), world.recorder().clone());
@@ -145,6 +148,7 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
         is_rollback: outcome.is_some(),
         is_quorum_lost: mix.rollback.is_some_and(|rollback| rollback.is_quorum_lost),
         is_split_campaign: mix.is_split_campaign,
+        is_region_campaign: mix.joining_regions > 0,
         violations,
         situations,
         trace: record.trace,
@@ -159,12 +163,12 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
 fn run_workload(
     mix: &Mix,
     world: &mut World,
-    (chaos, nodes): (&mut Chaos, &mut NodeOperator),
+    (chaos, nodes, regions): (&mut Chaos, &mut NodeOperator, &mut RegionOperator),
     history: &History,
 ) -> Settled {
     let uploads = Uploads::start(mix, world);
-    safety_phase(mix, world, (chaos, nodes), history);
-    let settled = liveness_phase(mix, world, (chaos, nodes), history);
+    safety_phase(mix, world, (chaos, nodes, regions), history);
+    let settled = liveness_phase(mix, world, (chaos, nodes, regions), history);
     if matches!(settled, Settled::After(_)) {
         objects::check(mix, world);
         uploads.check(mix, world);
@@ -236,7 +240,8 @@ fn bootstrap(mix: &Mix, world: &mut World) {
     let siblings: Namespace = SIBLINGS_NAMESPACE.parse().expect("a valid name");
     let homed: Namespace = HOME_NAMESPACE.parse().expect("a valid name");
     let first = world.regions()[0];
-    for region in world.regions() {
+    let founders = world.regions().into_iter().take(mix.initial_nodes().len());
+    for region in founders {
         configure_in(world, region, || configure(&siblings, "siblings", None, None));
     }
     let mode = mix.workload.home_writes.then_some(HOME_WRITES);
@@ -296,7 +301,7 @@ fn check_leaders(world: &World) -> Result<(), String> {
 fn safety_phase(
     mix: &Mix,
     world: &mut World,
-    (chaos, nodes): (&mut Chaos, &mut NodeOperator),
+    (chaos, nodes, regions): (&mut Chaos, &mut NodeOperator, &mut RegionOperator),
     history: &History,
 ) {
     let until = world.now() + mix.duration;
@@ -325,6 +330,8 @@ fn safety_phase(
     while world.now() < until {
         chaos.act(world);
         operator.act(world);
+        regions.act(world);
+        regions.inject_split(world, chaos);
         nodes.act(world);
         world.step();
         voters.check(world);
@@ -339,7 +346,7 @@ fn safety_phase(
 fn liveness_phase(
     mix: &Mix,
     world: &mut World,
-    (chaos, nodes): (&mut Chaos, &mut NodeOperator),
+    (chaos, nodes, regions): (&mut Chaos, &mut NodeOperator, &mut RegionOperator),
     history: &History,
 ) -> Settled {
     chaos.heal(world);
@@ -347,6 +354,7 @@ fn liveness_phase(
     let started = world.now();
     let mut checked_at = started;
     loop {
+        regions.act(world);
         nodes.act(world);
         world.step();
         let waited = world.now() - started;
@@ -357,7 +365,8 @@ fn liveness_phase(
         health::record_transitions(world);
         activities::check_failures(world);
         let timed_out = waited > mix.settle_time;
-        match nodes.unfinished(world).or_else(|| check_converged(world).err()) {
+        let unfinished = nodes.unfinished(world).or_else(|| regions.unfinished(world));
+        match unfinished.or_else(|| check_converged(world).err()) {
             Some(detail) if timed_out => {
                 world.recorder().event(format_args!("not settled: {detail}"));
                 let bound = mix.settle_time;

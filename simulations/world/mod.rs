@@ -100,7 +100,8 @@ impl World {
         let cluster = Arc::new(mix.cluster(&mix.initial_nodes()));
         let dice = Dice::new(seed, "network");
         let fabric = Fabric::new(cluster.cluster, paths, dice, recorder.clone());
-        let sites = sites_of(&mix.machines());
+        let machines = Arc::new(mix.machines());
+        let sites = sites_of(&machines);
         let is_used = |site: &Site| cluster.node(&site.node).is_ok();
         let is_reconfigurable = !sites.iter().all(is_used);
         let endpoints = Endpoints {
@@ -111,7 +112,12 @@ impl World {
             let dice = Dice::new(seed, &format!("disk of {site}"));
             let machine = Machine {
                 site,
-                cluster: Arc::clone(&cluster),
+                // Only a joining region's configuration lists that region.
+                cluster: Arc::clone(if cluster.region(&site.region).is_ok() {
+                    &cluster
+                } else {
+                    &machines
+                }),
                 disk: Arc::new(SimDisk::new(site, mix.disk, dice, recorder.clone())),
                 clock: Arc::default(),
                 fabric: fabric.clone(),

@@ -154,6 +154,10 @@ pub enum Mutation {
     CheckpointBeforeApply,
     /// A group snapshot completes without one of the partitions that the follower needs.
     SnapshotSkipsPartition,
+    /// A joining region's acknowledgments count toward a global quorum.
+    LearnerInQuorum,
+    /// A change to the region list starts while another change is in progress.
+    ConcurrentRegionChanges,
 }
 
 #[cfg(feature = "simulation")]

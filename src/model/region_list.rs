@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
+use crate::model::mutation::{self, Mutation};
 
 /// Maximum number of entries in a list, including removed regions. Allows every region of the
 /// largest cluster to be replaced three times.
@@ -400,6 +401,9 @@ impl RegionList {
     }
 
     fn require_idle(&self) -> Result<(), RegionListError> {
+        if mutation::is_on(Mutation::ConcurrentRegionChanges) {
+            return Ok(());
+        }
         self.changing().next().map_or(Ok(()), |entry| {
             Err(RegionListError::InProgress {
                 region: entry.id,

@@ -8,6 +8,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::stability::AppliedReport;
+use crate::model::mutation::{self, Mutation};
 use crate::model::region_list::{Epoch, MemberState, RegionList};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Connection;
@@ -49,6 +50,9 @@ impl PeerEpoch {
 
     /// Returns the remote regions that count in global quorums.
     pub fn voters(&self) -> &[Arc<PeerRegion>] {
+        if mutation::is_on(Mutation::LearnerInQuorum) {
+            return &self.regions;
+        }
         &self.regions[..self.voter_count]
     }
 

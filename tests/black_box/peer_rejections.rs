@@ -64,7 +64,7 @@ async fn partition_count_mismatch_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unconfigured_region_is_rejected() {
+async fn region_missing_from_the_file_remains_a_member() {
     let cluster = Cluster::start_single_node_regions().await;
     let (us, eu) = (cluster.us(), cluster.eu());
     us.stop().await;
@@ -74,16 +74,10 @@ async fn unconfigured_region_is_rejected() {
         format!("{}{}", &text[..from], &text[to..])
     });
     us.start().await;
-    let peer_status = eu.wait_for_error("us-east", "eu-west, which").await;
-    assert!(
-        peer_status["last_error"]
-            .as_str()
-            .unwrap()
-            .contains("regions.toml"),
-        "{peer_status}"
-    );
-    eu.wait_for_log("which is not in this node's regions.toml").await;
-    us.wait_for_log("which is not in this node's regions.toml").await;
+    us.wait_for_log("differ from the cluster's region list").await;
+    us.wait_for_link("eu-west", "up").await;
+    eu.put("from-eu", "v").await;
+    cluster.converged().await;
 }
 
 /// Installs a certificate that is valid for one day and expires at `expiry`.

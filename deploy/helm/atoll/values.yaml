@@ -11,6 +11,7 @@ imagePullSecrets: []
 
 # The following values generate regions.toml, which must be identical across all releases of an
 # Atoll cluster. `cluster` and `partitions` cannot be changed once the cluster contains data.
+# After installation, `regions` only supplies addresses: change the membership with `atoll region`.
 cluster: atoll
 partitions: 64
 regions:

@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 use crate::model::ids::{PartitionId, RegionId};
-use crate::model::stability::AppliedReport;
 use crate::model::mutation::{self, Mutation};
 use crate::model::region_list::{Epoch, MemberState, RegionList};
+use crate::model::stability::AppliedReport;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Connection;
 use crate::topology::link::Link;

@@ -49,6 +49,7 @@ mod preconditions;
 mod proxies;
 mod purging;
 mod quotas;
+mod regions;
 mod relays;
 mod restarts;
 mod retention;

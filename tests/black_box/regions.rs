@@ -23,7 +23,7 @@ async fn region_is_added_without_a_restart() {
         tokio::task::block_in_place(|| atoll(&[&["region"], arguments, &["--endpoint", &url]].concat()))
     };
     region(&["add", "ap-south"])
-        .expect(2)
+        .expect(1)
         .expect_stderr(&["is not in the regions.toml of us-east-1"]);
     let add = ["add", "ap-south", "--from", file.to_str().unwrap()];
     let table = region(&add).expect(0).stdout;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use crate::node::start_error::{StartError, with_component};
 use crate::node::wiring::handles::Handles;
 use crate::partition::PartitionHandle;
+use crate::peers::Peers;
 use crate::peers::fencing::Fencing;
 use crate::peers::fetch_rows::RowFetcher;
 use crate::peers::serve_rows::RowServer;
-use crate::peers::Peers;
 use crate::replication::shipper::{ShipperShared, Shippers};
 use crate::replication::{
     CommitReceiver, HeartbeatReceiver, LinkManager, Links, QueryServer, ReplicaIdCheck, Resyncer,

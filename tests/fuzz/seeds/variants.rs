@@ -11,6 +11,7 @@ use atoll::model::idempotency::{Fingerprint, IdempotencyKey, IdempotencyRecord, 
 use atoll::model::ids::{Incarnation, PartitionId};
 use atoll::model::raft::{RaftIndex, RaftNodeId, Term};
 use atoll::model::record::RecordType;
+use atoll::model::region_list::{NodeAddress, RegionList};
 use atoll::model::repair::{RowRepair, RowSelection};
 use atoll::model::request::{Applied, BatchRejection, WriteEffect, WriteRejection};
 use atoll::model::rows::{LossReason, Summary};
@@ -94,6 +95,7 @@ fn messages() -> Vec<Seed> {
         },
         Message::Starting,
         Message::Fenced([member("n1", 1)].into()),
+        Message::Regions(region_list().into()),
     ];
     // Two incarnations of the same node cannot both be members.
     let invalid = Message::Bootstrap(BootstrapResponse {
@@ -238,4 +240,12 @@ fn keys() -> Vec<Seed> {
 
 pub(super) fn all() -> Vec<Seed> {
     [messages(), stored(), raft_entries(), keys()].concat()
+}
+
+fn region_list() -> RegionList {
+    let node = NodeAddress {
+        node: "n1".parse().unwrap(),
+        address: "n1:7101".to_owned(),
+    };
+    RegionList::provisional([("eu".parse().unwrap(), vec![node])]).recorded()
 }

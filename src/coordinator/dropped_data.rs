@@ -22,6 +22,7 @@ use crate::model::generations::deletion_of;
 use crate::model::ids::{Namespace, PartitionId};
 use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::record::RowId;
+use crate::model::region_list::MemberState;
 use crate::model::request::{Transaction, WriteRequest};
 use crate::model::rows::{DropMarker, Row};
 use crate::model::usage::Usage;
@@ -34,6 +35,7 @@ use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Th
 use crate::topology::group_table::GroupTable;
 use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
 use crate::wire::keys::row::{KeyRange, RowKey};
 use crate::wire::values;
 
@@ -54,6 +56,7 @@ const THROTTLE: Throttle = Throttle::HALF.at_most(Duration::from_millis(100));
 pub(crate) struct DroppedData {
     pub(crate) database: Database,
     pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) peers: Arc<PeerRegions>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
@@ -82,8 +85,12 @@ impl DroppedData {
         supervisor.spawn_worker(Spec::new("dropped-data"), Schedule::every(POLL_INTERVAL), create);
     }
 
+    /// Returns whether this node may commit to a partition. A region that is joining or leaving the
+    /// cluster receives the deletions from the other regions.
     fn may_write(&self, partition: PartitionId) -> bool {
-        self.groups.leads(partition) && !self.local_replica.delays_writes(partition)
+        self.peers.local_state() == Some(MemberState::Active)
+            && self.groups.leads(partition)
+            && !self.local_replica.delays_writes(partition)
     }
 
     fn led_partitions(&self) -> Vec<PartitionId> {

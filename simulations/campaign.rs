@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use atoll::model::mutation::Mutation;
 use parking_lot::Mutex;
 
+use crate::departures;
 use crate::evidence::Violation;
 use crate::lost_quorum;
 use crate::mix::Mix;
@@ -149,6 +150,8 @@ pub enum Campaign {
     LostQuorums,
     /// Regions that join the cluster.
     Regions,
+    /// Regions that are decommissioned or evicted.
+    Departures,
 }
 
 impl Campaign {
@@ -160,6 +163,7 @@ impl Campaign {
             Self::Splits => splits::mix(seed),
             Self::LostQuorums => lost_quorum::mix(seed),
             Self::Regions => regions::mix(seed),
+            Self::Departures => departures::mix(seed),
         }
     }
 
@@ -172,6 +176,7 @@ impl Campaign {
             Self::Splits => (&splits::REQUIRED, 3 * splits::CYCLE),
             Self::LostQuorums => (&lost_quorum::REQUIRED, lost_quorum::SEEDS_THAT_REACH_ALL),
             Self::Regions => (&regions::REQUIRED, regions::SEEDS_THAT_REACH_ALL),
+            Self::Departures => (&departures::REQUIRED, departures::SEEDS_THAT_REACH_ALL),
         }
     }
 }
@@ -374,6 +379,7 @@ pub fn show_failure(report: &Report) {
         _ if report.is_split_campaign => " --splits".to_owned(),
         _ if report.is_quorum_lost => " --lost-quorums".to_owned(),
         _ if report.is_region_campaign => " --regions".to_owned(),
+        _ if report.is_departure => " --departures".to_owned(),
         _ if report.is_rollback => " --rollbacks".to_owned(),
         1 => String::new(),
         nodes => format!(" --nodes {nodes}"),

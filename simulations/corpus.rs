@@ -8,6 +8,7 @@ use atoll::model::mutation::Mutation;
 use strum::IntoEnumIterator as _;
 
 use crate::campaign::{on_all_cores, run_and_trace_failure, show_failure};
+use crate::departures;
 use crate::lost_quorum;
 use crate::mix::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, Mix};
 use crate::regions;
@@ -83,6 +84,10 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
             ..registers_only(&mix.workload)
         };
         return mix;
+    }
+    if bug == Mutation::AcceptEvictedWrites {
+        // Odd seeds evict a region.
+        return departures::mix(2 * seed - 1);
     }
     if let Some(case) = split_case(bug) {
         return case.mix(seed.saturating_sub(1));

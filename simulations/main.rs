@@ -17,6 +17,7 @@ mod campaign;
 mod chaos;
 mod checkers;
 mod corpus;
+mod departures;
 mod dice;
 mod evidence;
 mod expiry;
@@ -80,6 +81,9 @@ struct Arguments {
     /// Add regions to a running cluster.
     #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "mutations", "scenarios", "scenario", "bug"])]
     regions: bool,
+    /// Decommission or evict a region.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "mutations", "scenarios", "scenario", "bug"])]
+    departures: bool,
     /// Run each seed twice to check determinism.
     #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations", "scenarios"])]
     twice: bool,
@@ -123,6 +127,7 @@ fn main() -> ExitCode {
         false if arguments.lost_quorums => Campaign::LostQuorums,
         false if arguments.splits => Campaign::Splits,
         false if arguments.regions => Campaign::Regions,
+        false if arguments.departures => Campaign::Departures,
         false => Campaign::Faults { nodes },
     };
     let passed = match arguments.seed {

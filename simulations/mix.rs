@@ -10,6 +10,7 @@ use std::time::Duration;
 use atoll::config::{ClusterConfig, StorageOptions};
 use atoll::model::limits;
 
+use crate::departures::Departure;
 use crate::dice::Dice;
 use crate::rollback::Rollback;
 use crate::splits::faults::AimedFault;
@@ -148,6 +149,8 @@ pub struct Mix {
     pub isolation: Option<Isolation>,
     /// Replaces the usual workload and checkers with those of [`crate::rollback`].
     pub rollback: Option<Rollback>,
+    /// Replaces the usual workload and checkers with those of [`crate::departures`].
+    pub departure: Option<Departure>,
     /// Whether [`crate::splits`] generated the run.
     pub is_split_campaign: bool,
     /// Duration of the phase in which clients run and faults are injected.
@@ -203,6 +206,7 @@ impl Mix {
             churn: None,
             isolation: None,
             rollback: None,
+            departure: None,
             is_split_campaign: false,
             duration: Duration::from_secs(dice.between(8, 25)),
             settle_time: SETTLE_TIME,

@@ -28,7 +28,7 @@ use crate::world::{CallResult, Gateway, World, time};
 
 const NAMESPACE: &str = "rollback";
 const CLIENTS: u64 = 6;
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
+pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Region size, number of restored nodes, and the situation that a run of this shape reports.
 const SHAPES: [(u64, usize, &str); 7] = [
@@ -115,21 +115,21 @@ pub fn mix(seed: u64) -> Mix {
 
 /// An acknowledged write.
 #[derive(Debug, Clone)]
-struct Write {
-    key: String,
-    region: RegionId,
-    is_global: bool,
+pub struct Write {
+    pub key: String,
+    pub region: RegionId,
+    pub is_global: bool,
     acknowledged_at: Moment,
 }
 
 /// The writes of all clients, and whether the clients should stop.
 #[derive(Default)]
-struct Clients {
-    writes: Vec<Write>,
-    are_stopped: bool,
+pub struct Clients {
+    pub writes: Vec<Write>,
+    pub are_stopped: bool,
 }
 
-async fn write_registers(
+pub async fn write_registers(
     id: u64,
     gateway: Gateway,
     regions: Vec<RegionId>,
@@ -181,7 +181,7 @@ pub fn run_for(world: &mut World, duration: Duration) {
 }
 
 /// Returns the workload's keys that are stored on any of `sites`.
-fn stored_keys(world: &World, sites: &[Site]) -> BTreeSet<String> {
+pub fn stored_keys(world: &World, sites: &[Site]) -> BTreeSet<String> {
     let rows = sites
         .iter()
         .flat_map(|site| world.machine(*site).disk.all(Family::Rows));

@@ -62,6 +62,7 @@ pub struct Report {
     pub nodes: u64,
     pub is_rollback: bool,
     pub is_quorum_lost: bool,
+    pub is_departure: bool,
     pub is_split_campaign: bool,
     pub is_region_campaign: bool,
     pub violations: Vec<Violation>,
@@ -109,6 +110,10 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
         world.boot(site);
     }
     bootstrap(mix, &mut world);
+    if let Some(departure) = mix.departure {
+        let operations = departure.run(mix, &mut world, &mut chaos);
+        return departure_report(mix, world, operations);
+    }
     let mut nodes = NodeOperator::new(mix, &world);
     let mut regions = RegionOperator::start(mix, &mut world);
     let mut expected = None;
@@ -145,6 +150,7 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     Report {
         seed: mix.seed,
         nodes: mix.nodes,
+        is_departure: false,
         is_rollback: outcome.is_some(),
         is_quorum_lost: mix.rollback.is_some_and(|rollback| rollback.is_quorum_lost),
         is_split_campaign: mix.is_split_campaign,
@@ -155,6 +161,32 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
         hash: record.hash,
         operations: outcome.map_or(evidence.operations.len(), |outcome| outcome.acknowledged()),
         commits: evidence.logged.len(),
+        simulated,
+    }
+}
+
+/// Ends a run of [`crate::departures`], whose checks have already reported to the recorder.
+fn departure_report(mix: &Mix, world: World, operations: usize) -> Report {
+    let (simulated, recorder) = (world.now().elapsed(), world.recorder().clone());
+    drop(world);
+    for panic in PANICS.take() {
+        recorder.report_violation("panics", panic);
+    }
+    let record = recorder.finish();
+    Report {
+        seed: mix.seed,
+        nodes: mix.nodes,
+        is_rollback: false,
+        is_quorum_lost: false,
+        is_departure: true,
+        is_split_campaign: false,
+        is_region_campaign: false,
+        violations: record.violations,
+        situations: record.situations,
+        trace: record.trace,
+        hash: record.hash,
+        operations,
+        commits: record.evidence.logged.len(),
         simulated,
     }
 }

@@ -10,7 +10,11 @@ use crate::api::v1::{cluster, data};
 /// Returns the sections of the endpoint table. Record endpoints come first because they are
 /// requested most often.
 fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
-    let others = [cluster::ENDPOINTS, health::ENDPOINTS];
+    let others = [
+        cluster::ENDPOINTS,
+        cluster::departures::ENDPOINTS,
+        health::ENDPOINTS,
+    ];
     data::ENDPOINTS.iter().copied().chain(others)
 }
 

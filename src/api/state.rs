@@ -13,6 +13,8 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::access_keys::AccessKeys;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::audit_head::AuditHeads;
+use crate::coordinator::departure_survey::DepartureSurvey;
+use crate::coordinator::departures::Departures;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::inspector::Inspector;
 use crate::coordinator::node_admin::NodeAdmin;
@@ -21,6 +23,7 @@ use crate::coordinator::regions::Regions;
 use crate::coordinator::replication_admin::ReplicationAdmin;
 use crate::coordinator::sessions::Sessions;
 use crate::health::status::StatusReporter;
+use crate::model::ids::RegionId;
 use crate::objects::MissingObjects;
 use crate::ports::clock::ClusterClock;
 use crate::ports::entropy::Entropy;
@@ -38,6 +41,8 @@ pub(crate) struct ApiSettings {
     pub(crate) write_timeout: Duration,
     /// Timeout for receiving a request body.
     pub(crate) body_timeout: Duration,
+    /// URL of the native API of every node in `regions.toml`, with the node's region.
+    pub(crate) node_urls: Vec<(RegionId, String)>,
     /// URL of this node's S3 endpoint. `None` if S3 is disabled.
     pub(crate) s3_url: Option<String>,
     /// Base domain for virtual-hosted-style S3 requests. `None` allows only path-style requests.
@@ -84,6 +89,8 @@ pub(crate) struct ClusterApi {
     pub(crate) regions: Arc<Regions>,
     pub(crate) access_keys: Arc<AccessKeys>,
     pub(crate) audit_heads: Arc<AuditHeads>,
+    pub(crate) departures: Arc<Departures>,
+    pub(crate) departure_survey: Arc<DepartureSurvey>,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) missing_objects: MissingObjects,
     pub(crate) region_admin: Arc<RegionAdmin>,

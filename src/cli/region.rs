@@ -9,7 +9,9 @@ use comfy_table::presets;
 use crate::api::v1::cluster::regions::{Region, Regions};
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
+use crate::cli::departure::{self, DecommissionArgs, EvictArgs};
 use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::readmit::{self, ReadmitArgs};
 use crate::cli::text;
 use crate::config::ClusterConfig;
 use crate::model::ids::RegionId;
@@ -30,6 +32,23 @@ Example:
   atoll region add sa-east --from regions.toml --endpoint http://127.0.0.1:8101"
     )]
     Add(JoinArgs),
+    /// Retire a running region without losing data
+    #[command(
+        after_help = "The region stops accepting writes, hands over its homes, ships its data and leaves.
+The cluster completes the change even if this command is interrupted. Repeat it to see the progress."
+    )]
+    Decommission(DecommissionArgs),
+    /// Remove a region that is permanently lost; its unshipped writes are abandoned
+    #[command(after_help = "Send this command to a region that remains. It first shows what may be lost.")]
+    Evict(EvictArgs),
+    /// Export the writes that a removed region never shipped, and let it join again
+    #[command(
+        after_help = "Send this command to a node of the removed region. Afterwards, restart that region with
+empty data directories.
+Example:
+  atoll region readmit eu-west --output lost.jsonl --endpoint http://127.0.0.1:8201"
+    )]
+    Readmit(ReadmitArgs),
 }
 
 /// Arguments that describe a region that joins the cluster.
@@ -67,6 +86,9 @@ pub(crate) async fn run(command: RegionCommand, context: &mut Context) -> Result
     let client = context.connection.client()?;
     match command {
         RegionCommand::List => {}
+        RegionCommand::Decommission(args) => return departure::decommission(args, context).await,
+        RegionCommand::Evict(args) => return departure::evict(args, context).await,
+        RegionCommand::Readmit(args) => return readmit::run(args, context).await,
         RegionCommand::Add(args) => {
             client.add_region(args.region, args.nodes()?.as_deref()).await?;
             if !args.no_wait {

@@ -127,8 +127,19 @@ impl ClusterConfig {
     /// Returns a node's S3 URL, or `None` if the node is unknown or does not serve S3.
     pub fn s3_url(&self, id: &NodeId) -> Option<String> {
         let address = self.node(id).ok()?.1.s3.as_ref()?;
+        Some(self.url(address))
+    }
+
+    /// Returns the URL of every node's native API, with the node's region.
+    pub fn http_urls(&self) -> Vec<(RegionId, String)> {
+        self.nodes()
+            .map(|(region, node)| (region.id, self.url(&node.http)))
+            .collect()
+    }
+
+    fn url(&self, address: &HostPort) -> String {
         let scheme = if self.https.is_some() { "https" } else { "http" };
-        Some(format!("{scheme}://{address}"))
+        format!("{scheme}://{address}")
     }
 
     /// Returns all nodes with their regions, in file order.

@@ -93,8 +93,11 @@ impl Guarantees {
         let namespaces = &self.namespaces;
         let to_region = |route| Ok(RoutingDecision::Forward(Target::Region(route)));
         let to_authority = |route| Ok(RoutingDecision::Forward(Target::Authority(route)));
-        let other = request.region.filter(|other| *other != self.identity.region);
         loop {
+            let list = self.regions.peers.list();
+            self.regions.check_has_not_left(request)?;
+            let owner = request.region.map(|region| list.heir(region));
+            let other = owner.filter(|other| *other != self.identity.region);
             // Check for a resync first, because the namespace configuration itself may still be
             // missing.
             if let Some(fallback) = self.wait_for_resync(execution).await? {
@@ -333,6 +336,9 @@ impl<'a> Guard<'a> {
             // Only local changes are missing, and no other region would have them sooner.
             until = deadline;
         };
+        if missing.is_empty() {
+            return Err(execution.timeout_error("the session's changes were not confirmed on this node"));
+        }
         let names: Vec<String> = missing.iter().map(ToString::to_string).collect();
         Err(execution.timeout_error(&format!(
             "the session's changes from {} were not confirmed on this node",

@@ -26,8 +26,11 @@ use crate::model::decider::UNAVAILABLE_HINT;
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
-use crate::model::namespace::{NamespaceConfiguration, Takeover};
+use crate::model::namespace::{NamespaceChange, NamespaceConfiguration, Takeover};
 use crate::model::partition_set::PartitionScope;
+use crate::model::record::Version;
+use crate::model::region_list::{RegionList, RegionVectors};
+use crate::model::request::{Action, Request};
 use crate::model::vector::VersionVector;
 use crate::region::LeaderWrites;
 use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
@@ -181,6 +184,91 @@ impl Handovers {
             self.writer.drain().await.map_err(RegionError::unavailable)?;
         }
         Ok(self.partitions.vectors())
+    }
+
+    /// Returns the namespaces whose home is `region`, or whose handover `region` has not finished.
+    pub(super) fn dependents(&self, region: RegionId) -> Vec<Namespace> {
+        let depends = |configuration: &NamespaceConfiguration| {
+            let takeover = configuration.takeover.as_ref();
+            configuration.home_region == Some(region)
+                || takeover.is_some_and(|takeover| takeover.from == region && takeover.needs.is_none())
+        };
+        let mut namespaces = self.namespaces.configured();
+        namespaces.retain(|namespace| self.namespaces.read(namespace, depends));
+        namespaces
+    }
+
+    /// Moves the home of a namespace from this region to `successor`, or finishes a handover that
+    /// has already started.
+    pub(super) async fn hand_over(
+        &self,
+        namespace: &Namespace,
+        successor: RegionId,
+        executor: &dyn Execute,
+    ) -> Result<(), RegionError> {
+        if self.namespaces.get(namespace).home_region != Some(self.identity.region) {
+            let finishing = timeout(
+                HANDOVER_ATTEMPT_TIMEOUT,
+                self.finish_handover(namespace, executor),
+            );
+            let timed_out = |_| RegionError::unavailable("in-flight operations have not drained");
+            return finishing.await.map_err(timed_out)?;
+        }
+        let change = NamespaceChange {
+            home_region: Some(Some(successor)),
+            ..NamespaceChange::default()
+        };
+        let request = Request {
+            timeout: HANDOVER_ATTEMPT_TIMEOUT,
+            ..Request::new(namespace.clone(), Action::Configure(change, None))
+        };
+        let admission = &self.admitter.admit(0, None)?;
+        Subrequests { executor, admission }
+            .execute(request)
+            .await
+            .map(drop)
+    }
+
+    /// Returns the namespaces whose home region setting this region must repair, each with the
+    /// version of that setting. See [`RegionList::home_repairer`].
+    pub(super) fn orphans(&self, list: &RegionList) -> Vec<(Namespace, Option<Version>)> {
+        let orphans = self.namespaces.configured().into_iter().filter_map(|namespace| {
+            // Read the version first, so that `adopt` detects a concurrent change.
+            let version = self.namespaces.home_version(&namespace);
+            let repairer = self
+                .namespaces
+                .read(&namespace, |current| list.home_repairer(current));
+            (repairer == Some(self.identity.region)).then_some((namespace, version))
+        });
+        orphans.collect()
+    }
+
+    /// Completes a handover on behalf of a removed region, unless the setting has changed since
+    /// [`Self::orphans`] returned it. This region becomes the home, if the namespace has one, and
+    /// starts to serve when it has applied `needs`.
+    pub(super) async fn adopt(
+        &self,
+        (namespace, version): (Namespace, Option<Version>),
+        needs: &RegionVectors,
+        executor: &dyn Execute,
+    ) -> Result<(), RegionError> {
+        let local = self.identity.region;
+        let tags = self.settings_store.configuration_tags(&namespace).await?;
+        let mut configuration = self.namespaces.get(&namespace);
+        let previous_home = configuration.home_region.filter(|home| *home != local);
+        let from = previous_home.or(configuration.takeover.as_ref().map(|takeover| takeover.from));
+        let Some(from) = from.filter(|_| self.namespaces.home_version(&namespace) == version) else {
+            return Ok(());
+        };
+        configuration.home_region = configuration.home_region.map(|_| local);
+        let needs = Some(needs.clone().into_iter().collect());
+        configuration.takeover = Some(Takeover { from, needs });
+        let home = StoredSetting::Home(namespaces::stored_home(&configuration));
+        let admission = &self.admitter.admit(0, None)?;
+        let write = setting_write(&namespace, &home, &tags, None);
+        store_settings(vec![write], None, Subrequests { executor, admission }).await?;
+        tracing::info!(%local, %namespace, %from, "took over the home of a namespace from a removed region");
+        Ok(())
     }
 
     fn is_pending_handover(&self, takeover: &Takeover) -> bool {

@@ -18,6 +18,7 @@ use crate::model::record::Version;
 use crate::model::request::{Action, Request};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
+use crate::topology::peer_regions::PeerRegions;
 
 /// Maximum wait for the region's latest namespace configuration before a request is forwarded to
 /// the cached home region.
@@ -47,6 +48,7 @@ pub(super) enum HomeClaim {
 /// Grants requests permission to act as the home region, or returns the region to forward them to.
 pub(crate) struct HomeClaims {
     pub(crate) identity: NodeIdentity,
+    pub(crate) peers: Arc<PeerRegions>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) homes: Arc<Homes>,
@@ -70,6 +72,16 @@ impl HomeClaims {
                 // learned that it is the home. The forwarding region routes the request again.
                 NotHome::Elsewhere(_) | NotHome::None if request.origin.region.is_some() => {
                     return Err(moved(&error));
+                }
+                // The home was evicted or has left, and its successor is about to take over.
+                NotHome::Elsewhere(home) if self.peers.list().is_fenced(home) => {
+                    if execution.remaining().is_zero() {
+                        return Err(RegionError::unavailable(format!(
+                            "{home}, the home region of the namespace, has left the cluster and \
+                             its successor has not taken over yet: try again"
+                        )));
+                    }
+                    sleep(POLL_INTERVAL).await;
                 }
                 // The cached home region may have failed and been replaced by a forced takeover
                 // that only this region has seen, so refresh the configuration. If the refresh

@@ -26,6 +26,8 @@ pub(crate) mod chunk_replicator;
 pub mod configuration;
 pub(crate) mod confirmations;
 pub(crate) mod consistency;
+pub(crate) mod departure_survey;
+pub(crate) mod departures;
 pub(crate) mod dropped_data;
 pub(crate) mod elections;
 mod execution;

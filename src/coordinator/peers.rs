@@ -12,6 +12,7 @@ use crate::catalog::authorizer::{Authorizer, PolicyBudget};
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::agreement::Agreement;
 use crate::coordinator::confirmations::Confirmations;
+use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::inspector::Inspector;
 use crate::coordinator::local_chunks::LocalChunks;
@@ -37,6 +38,7 @@ pub(crate) struct PeerHandler {
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) agreement: Arc<Agreement>,
     pub(crate) confirmations: Arc<Confirmations>,
+    pub(crate) departure_survey: Arc<DepartureSurvey>,
     pub(crate) executor: Arc<Executor>,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) local_chunks: Arc<LocalChunks>,
@@ -84,6 +86,9 @@ impl PeerRequestHandler for PeerHandler {
             PeerRequest::Vote { subject, proposal } => {
                 let voting = self.agreement.vote(&subject, &proposal, self.executor.as_ref());
                 return Ok(encode_response(&voting.await));
+            }
+            PeerRequest::Departure(request) => {
+                return Ok(Box::pin(self.departure_survey.handle(&from, request)).await);
             }
             PeerRequest::Chunks(request) => {
                 return Ok(self.local_chunks.handle_chunk_request(&from, request).await);

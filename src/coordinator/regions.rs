@@ -21,6 +21,7 @@ use crate::peers::query;
 use crate::ports::link::Connection;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::peer_regions::PeerRegions;
+use crate::wire::agreement;
 use crate::wire::requests::PeerRequest;
 
 /// A destination region, with context for error messages.
@@ -126,10 +127,33 @@ impl Regions {
         }
     }
 
-    /// Returns the region that owns a multipart upload's records, or `None` if that region has left
-    /// the cluster.
+    /// Rejects writes while this region is being decommissioned, and all client requests once it is
+    /// fenced. Writes that other regions forward are served until the region is sealed, so that a
+    /// decommission affects only this region's own clients.
+    pub(super) fn check_has_not_left(&self, request: &Request) -> Result<(), RegionError> {
+        let (list, local) = (self.peers.list(), self.identity.region);
+        let Some(status) = list.departure_status(&local) else {
+            return Ok(());
+        };
+        let reason = || format!("{status}; nothing was changed, so use another region");
+        let is_vote = request
+            .partition_key()
+            .is_some_and(|(namespace, key)| agreement::is_vote(namespace, key));
+        match request.origin.region {
+            Some(_) if is_vote && list.is_voter(&local) => Ok(()),
+            Some(_) if request.is_read() || !list.is_sealed(&local) => Ok(()),
+            None if request.is_read() && !list.is_fenced(&local) => Ok(()),
+            // The forwarding region retries until the successor has taken over.
+            Some(origin) if origin != local => Err(RegionError::NotHome(reason())),
+            _ => Err(RegionError::unavailable(reason())),
+        }
+    }
+
+    /// Returns the region that owns a multipart upload's records. If the region that created the
+    /// upload has left the cluster, its successor is the owner.
     pub(crate) fn upload_region(&self, id: &str) -> Option<RegionId> {
-        object::upload_region(id).filter(|region| self.contains(region))
+        let owner = self.peers.list().heir(object::upload_region(id)?);
+        self.contains(&owner).then_some(owner)
     }
 
     /// Sends a request over the best connection to another region and waits up to `timeout` for the

@@ -2,7 +2,8 @@
 //! (decision 0015).
 //!
 //! A token holds one timestamp per region. A request waits until every partition that it touches
-//! has applied all changes up to those timestamps.
+//! has applied all changes up to those timestamps. The timestamps of removed regions are replaced
+//! with an epoch of the region list, which records their final changes (decision 0066).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use crate::model::ids::RegionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
 use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::region_list::RegionList;
 use crate::model::request::Request;
 use crate::model::session::SessionToken;
 use crate::ports::clock::{Clock as _, ClusterClock};
@@ -29,6 +31,7 @@ use crate::storage::Database;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::{PartitionTable, PartitionView};
+use crate::topology::peer_regions::PeerRegions;
 use crate::wire::keys::meta;
 use crate::wire::session::{TokenCodec, TokenError};
 use crate::wire::values;
@@ -40,6 +43,7 @@ pub(crate) struct Sessions {
     pub(crate) hybrid_clock: Arc<HybridClock>,
     pub(crate) database: Database,
     pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) peers: Arc<PeerRegions>,
     pub(crate) partitions: Arc<PartitionTable>,
     /// `None` in a single-node region.
     pub(crate) router: Option<Arc<Router>>,
@@ -48,15 +52,23 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    /// Encodes a session token in the text form used by clients.
+    /// Encodes a session token in the text form used by clients, without removed regions.
     pub(crate) fn encode_session(&self, token: &SessionToken) -> String {
-        URL_SAFE_NO_PAD.encode(self.tokens.encode(token))
+        let list = self.peers.list();
+        if !list.has_departed() {
+            return URL_SAFE_NO_PAD.encode(self.tokens.encode(token));
+        }
+        let mut token = token.clone();
+        list.prune(&mut token);
+        URL_SAFE_NO_PAD.encode(self.tokens.encode(&token))
     }
 
     /// Decodes a session token sent by a client.
     pub(crate) fn decode_session(&self, text: &str) -> Result<SessionToken, TokenError> {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| TokenError::Malformed)?;
-        self.tokens.decode(&bytes)
+        let mut token = self.tokens.decode(&bytes)?;
+        self.peers.list().prune_issued(&mut token);
+        Ok(token)
     }
 
     /// Waits until this node has applied all changes covered by `token`.
@@ -69,6 +81,30 @@ impl Sessions {
         if mutation::is_on(Mutation::IgnoreSession) {
             return;
         }
+        // A region in the token may be removed during the wait.
+        let mut changes = self.peers.subscribe();
+        loop {
+            let (list, mut token) = (self.peers.list(), token.clone());
+            list.prune(&mut token);
+            let is_known = token.epoch <= u64::from(list.epoch().0);
+            tokio::select! {
+                biased;
+                () = self.wait_for_changes(list, scope, &token, admission), if is_known => return,
+                Ok(()) = changes.changed() => {}
+                else => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Waits for the changes that a pruned token covers, which include the final changes of the
+    /// removed regions in `list`.
+    async fn wait_for_changes(
+        &self,
+        list: &RegionList,
+        scope: PartitionScope,
+        token: &SessionToken,
+        admission: Option<&Admission>,
+    ) {
         let local_timestamp = token.timestamp(self.identity.region);
         // The session's local changes may have been written on another node of the region.
         while local_timestamp > Hlc::ZERO
@@ -91,7 +127,8 @@ impl Sessions {
                     // Stop waiting for a partition held elsewhere, because the caller will forward
                     // the request. The configuration partition is on every node.
                     (view.is_elsewhere && partition != REGION_GROUP.first)
-                        || view.covers(token, self.identity.region)
+                        || (view.covers(token, self.identity.region)
+                            && list.has_final_changes(partition, &view.vector))
                 };
                 self.partitions.wait_until(partition, is_covered).await;
             }
@@ -171,6 +208,8 @@ impl Sessions {
         scope: PartitionScope,
         token: &SessionToken,
     ) -> Vec<RegionId> {
+        let mut token = token.clone();
+        self.peers.list().prune(&mut token);
         let partitions: Vec<_> = scope.partitions(self.identity.partitions).collect();
         let is_missing = |region: RegionId, timestamp| {
             partitions.iter().any(|partition| {
@@ -221,6 +260,7 @@ impl Sessions {
                 merge_timestamps(&mut token, &state.timestamps);
             }
         }
+        self.peers.list().prune(&mut token);
         Ok(token)
     }
 

@@ -22,6 +22,7 @@ use crate::model::errors::RegionError;
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::Namespace;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration, Propagation};
+use crate::model::region_list::MemberState;
 use crate::model::request::WriteRequest;
 use crate::topology::identity::NodeIdentity;
 use crate::wire::namespace::{self, StoredSetting};
@@ -277,6 +278,14 @@ impl Settings {
             return Err(RegionError::Invalid(format!(
                 "home_region {home:?} is not a region of this cluster; use a region from \
                  regions.toml, or null"
+            )));
+        }
+        if let Some(home) = proposed.home_region
+            && current.home_region != Some(home)
+            && self.regions.peers.list().state(&home) == Some(MemberState::Leaving)
+        {
+            return Err(RegionError::Conflict(format!(
+                "region {home} is being decommissioned and cannot become a home region; use another region"
             )));
         }
         if proposed.writes_at_home && proposed.home_region.is_none() {

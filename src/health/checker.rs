@@ -128,6 +128,7 @@ impl HealthChecker {
     /// Returns the local failures that keep this node from serving all requests.
     fn local_blockers(&self) -> Vec<String> {
         let mut reasons = BTreeSet::new();
+        reasons.extend(self.peers.list().departure_status(&self.identity.region));
         if let Err(error) = self.database.store.check_writable(0) {
             reasons.insert(format!("writes are rejected, but reads continue: {error}"));
         }

@@ -147,7 +147,8 @@ impl StatusReporter {
             reasons.push("this node is about to shut down: stop sending requests to it".to_owned());
         }
         let expelled = checker.groups.expelled();
-        let is_serving = !is_leaving && !is_stopping && expelled.is_none();
+        let is_fenced = checker.peers.list().is_fenced(&checker.identity.region);
+        let is_serving = !is_leaving && !is_stopping && !is_fenced && expelled.is_none();
         reasons.extend(expelled);
         HealthView {
             ready: is_serving,

@@ -158,6 +158,8 @@ pub enum Mutation {
     LearnerInQuorum,
     /// A change to the region list starts while another change is in progress.
     ConcurrentRegionChanges,
+    /// Writes that an evicted region delivers after its eviction are applied.
+    AcceptEvictedWrites,
 }
 
 #[cfg(feature = "simulation")]

@@ -4,9 +4,11 @@
 //! the majorities of consecutive epochs intersect.
 //!
 //! ```text
-//! add ──> Joining ──> Active ──> Leaving ──> Removed ──> readmit ──> Joining
-//!            └──────────┴──────────┴──> Evicting ──┘
+//! add ──> Joining ──> Active ──> Leaving ──> Evicting ──> Removed ──> readmit ──> Joining
+//!            └──────────┴───────────────────────┘
 //! ```
+
+mod departure;
 
 use std::collections::BTreeSet;
 
@@ -17,6 +19,8 @@ use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
+
+pub use departure::{Departure, FinalChanges, RegionVectors};
 
 /// Maximum number of entries in a list, including removed regions. Allows every region of the
 /// largest cluster to be replaced three times.
@@ -95,6 +99,9 @@ pub struct RegionEntry {
     pub nodes: Vec<NodeAddress>,
     /// Epoch in which the region was last added or readmitted.
     pub joined: Epoch,
+    pub departure: Option<Departure>,
+    /// Set when the region is removed, and kept if it is readmitted.
+    pub final_changes: Option<FinalChanges>,
 }
 
 /// Reason that a membership change is not allowed. Nothing was changed.
@@ -126,6 +133,8 @@ pub enum RegionListError {
         limits::REGIONS_MAX
     )]
     TooMany,
+    #[error("the region list changed while this step was being prepared")]
+    Superseded,
 }
 
 impl From<RegionListError> for RegionError {
@@ -168,6 +177,8 @@ impl RegionList {
             state: MemberState::Active,
             nodes,
             joined: Epoch::FIRST,
+            departure: None,
+            final_changes: None,
         };
         let entries: Vec<RegionEntry> = regions.into_iter().map(entry).collect();
         Self {
@@ -249,7 +260,7 @@ impl RegionList {
     #[must_use]
     pub fn exclusion(&self, region: &RegionId) -> Option<String> {
         match self.state(region) {
-            Some(state) if state.is_linked() => None,
+            Some(state) if state.is_linked() || mutation::is_on(Mutation::AcceptEvictedWrites) => None,
             Some(_) => Some(format!(
                 "region {region} was removed from the cluster: shut down its nodes, or run `atoll \
                  region readmit {region}`"
@@ -318,37 +329,6 @@ impl RegionList {
     pub fn promote(&self, region: RegionId) -> Result<Self, RegionListError> {
         self.require(region, &[MemberState::Joining], "promoted")?;
         self.amend(region, |entry| entry.state = MemberState::Active)
-    }
-
-    /// Starts to decommission an active region.
-    pub fn decommission(&self, region: RegionId) -> Result<Self, RegionListError> {
-        self.require(region, &[MemberState::Active], "decommissioned")?;
-        self.require_idle()?;
-        self.require_other_active(region)?;
-        self.amend(region, |entry| entry.state = MemberState::Leaving)
-    }
-
-    /// Aborts a decommission.
-    pub fn cancel_decommission(&self, region: RegionId) -> Result<Self, RegionListError> {
-        self.require(region, &[MemberState::Leaving], "reactivated")?;
-        self.amend(region, |entry| entry.state = MemberState::Active)
-    }
-
-    /// Fences a region. This also aborts the region's own join or decommission.
-    ///
-    /// Unlike other changes, an eviction may start while another region's change is in progress.
-    /// That change may be unable to finish while a failed region is still a member.
-    pub fn evict(&self, region: RegionId) -> Result<Self, RegionListError> {
-        let linked = [MemberState::Joining, MemberState::Active, MemberState::Leaving];
-        self.require(region, &linked, "evicted")?;
-        self.require_other_active(region)?;
-        self.amend(region, |entry| entry.state = MemberState::Evicting)
-    }
-
-    /// Completes a decommission or an eviction.
-    pub fn remove(&self, region: RegionId) -> Result<Self, RegionListError> {
-        self.require(region, &[MemberState::Leaving, MemberState::Evicting], "removed")?;
-        self.amend(region, |entry| entry.state = MemberState::Removed)
     }
 
     /// Returns the list of the next epoch, in which `edit` has changed the entry of `region`.

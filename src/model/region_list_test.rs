@@ -34,8 +34,12 @@ fn learner_counts_in_no_quorum_until_it_is_promoted() {
 fn invalid_changes_are_rejected() {
     let list = recorded(&["a", "b"]);
     let joining = list.add(id("c"), nodes("c")).unwrap();
-    let leaving = list.decommission(id("b")).unwrap();
-    let alone = leaving.remove(id("b")).unwrap();
+    let leaving = list.decommission(id("b"), id("a")).unwrap();
+    let alone = leaving
+        .evict(id("b"), id("a"))
+        .unwrap()
+        .remove(id("b"), &FinalChanges::default())
+        .unwrap();
     let cases = [
         (list.add(id("b"), nodes("x")), "already a member"),
         (list.add(id("c"), Vec::new()), "list 1 to"),
@@ -44,13 +48,13 @@ fn invalid_changes_are_rejected() {
             list.add(id("c"), [nodes("c"), nodes("c")].concat()),
             "listed twice",
         ),
-        (list.evict(id("x")), "not a member"),
+        (list.evict(id("x"), id("b")), "not a member"),
         (list.promote(id("a")), "cannot be promoted"),
         (list.readmit(id("a"), nodes("a")), "cannot be readmitted"),
         (joining.add(id("d"), nodes("d")), "c is still joining"),
-        (joining.decommission(id("a")), "c is still joining"),
-        (leaving.evict(id("a")), "last active region"),
-        (alone.decommission(id("a")), "last active region"),
+        (joining.decommission(id("a"), id("b")), "c is still joining"),
+        (leaving.evict(id("a"), id("b")), "last active region"),
+        (alone.decommission(id("a"), id("b")), "last active region"),
         (alone.add(id("b"), nodes("b")), "atoll region readmit"),
     ];
     for (result, expected) in cases {
@@ -69,14 +73,16 @@ fn every_transition_changes_at_most_one_voter() {
             .flat_map(|list| ["a", "b", "c", "d"].map(|name| (list, name)))
         {
             let region = id(name);
+            let successor = list.choose_successor(region, region);
             let results = [
                 list.add(region, nodes(name)),
                 list.readmit(region, nodes(name)),
                 list.promote(region),
-                list.decommission(region),
+                list.decommission(region, successor),
+                list.seal(region),
                 list.cancel_decommission(region),
-                list.evict(region),
-                list.remove(region),
+                list.evict(region, successor),
+                list.remove(region, &FinalChanges::default()),
             ];
             for next in results.into_iter().flatten() {
                 let (before, after): (BTreeSet<_>, BTreeSet<_>) =

@@ -9,6 +9,8 @@ mod bootstrap;
 mod buckets_test;
 mod configuration;
 #[cfg(test)]
+mod departures_test;
+#[cfg(test)]
 mod drop_test;
 #[cfg(test)]
 mod elections_test;

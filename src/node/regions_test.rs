@@ -303,7 +303,7 @@ async fn single_region_grows_and_a_fenced_region_receives_the_list() {
     cluster.stop_node("us-1").await;
     let membership = &cluster[0].coordinator().membership;
     until(async || !membership.is_reachable(&id("us"))).await;
-    let evict = |list: &crate::model::region_list::RegionList| list.evict(id("us"));
+    let evict = |list: &crate::model::region_list::RegionList| list.evict(id("us"), id("eu"));
     let soon = Instant::now() + Duration::from_millis(300);
     membership.change(soon, evict).await.unwrap_err();
     membership

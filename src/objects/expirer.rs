@@ -76,8 +76,8 @@ impl Expirer {
     }
 
     /// Returns whether this region is responsible for expiring an upload. Exactly one region serves
-    /// an upload's records. If that region has left the cluster, the bucket's home region takes
-    /// over.
+    /// an upload's records. If the upload's ID names no known region, the bucket's home region is
+    /// responsible.
     pub(super) fn owns_upload(&self, bucket: &Namespace, id: &str) -> bool {
         let config = self.namespaces.get(bucket);
         let region = self.regions.upload_region(id).filter(|_| !config.writes_at_home);

@@ -21,6 +21,7 @@ use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition::PartitionState;
 use crate::model::raft::Term;
+use crate::model::region_list::Epoch;
 use crate::model::replication::inbox::{Dequeued, Inbox};
 use crate::model::tick::Tick;
 use crate::model::vector::Dot;
@@ -34,6 +35,7 @@ use crate::ports::error_chain;
 use crate::ports::store::StoreError;
 use crate::storage::partition::{BuiltEntry, EntryBuilder, EntryError, StoredRows};
 use crate::telemetry::tracer::WriteTrace;
+use crate::wire::agreement;
 use crate::wire::messages::RewindReason;
 
 /// In simulation, one in this many entries is built twice to check determinism. Maintenance entries
@@ -60,6 +62,8 @@ pub(super) struct PartitionEngine {
     pub(super) replication: Replication,
     pub(super) blocked: Option<BlockReason>,
     pub(super) inbox: Inbox,
+    /// Epoch of the region list against which the inbox was last checked.
+    pub(super) fenced_epoch: Option<Epoch>,
     /// For each peer region, the sink that sends acknowledgments and resend requests back over its
     /// replication lane.
     pub(super) lanes: BTreeMap<RegionId, Arc<dyn Receipts>>,
@@ -125,6 +129,7 @@ impl PartitionEngine {
         if self.in_flight.is_some() {
             return Command::Wait;
         }
+        self.discard_fenced_commits();
         let next = self.next_repair(now);
         let next = next.or_else(|| self.next_snapshot());
         let next = next.or_else(|| self.next_committed());
@@ -360,9 +365,23 @@ impl PartitionEngine {
         Ok(())
     }
 
-    /// Rechecks the conditions that may have changed while a write was queued: the leadership
-    /// epoch, the bucket settings and the client's limit on bytes read.
+    /// Rechecks the conditions that may have changed while a write was queued: the region's
+    /// membership, the leadership epoch, the bucket settings and the client's limit on bytes read.
     fn check_write(&self, write: &PendingWrite, now: Tick) -> Result<(), RegionError> {
+        let region = self.services.identity.region;
+        let (list, writes) = (self.services.peers.list(), &write.transaction.writes);
+        // A sealed region is still a voter, and its own removal may need its vote.
+        let is_vote = || {
+            writes
+                .iter()
+                .all(|write| agreement::is_vote(&write.namespace, &write.key))
+        };
+        if list.is_sealed(&region) && (list.is_fenced(&region) || !is_vote()) {
+            // `NotHome` makes the coordinator route the request again.
+            return Err(RegionError::NotHome(format!(
+                "region {region} is leaving the cluster and accepts no writes: use another region"
+            )));
+        }
         if write
             .required_epoch
             .is_some_and(|epoch| self.replication.epoch() != Some(epoch))

@@ -46,6 +46,7 @@ impl PartitionEngine {
             replication,
             blocked: None,
             inbox: Inbox::for_peers(services.peers.len()),
+            fenced_epoch: None,
             lanes: BTreeMap::new(),
             reported_lost: BTreeMap::new(),
             pending: VecDeque::new(),

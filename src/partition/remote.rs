@@ -10,6 +10,7 @@ use crate::model::ids::RegionId;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition::{CommitRejection, PartitionState};
+use crate::model::region_list::RegionList;
 use crate::model::replication::inbox::{MissingRange, OfferOutcome};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
@@ -74,6 +75,15 @@ impl PartitionEngine {
             }
             None => {}
         }
+        let list = self.services.peers.list();
+        let last = Dot {
+            replica: offered.commit.origin,
+            seq: offered.commit.last_seq(),
+        };
+        if is_fenced(list, source) || list.is_abandoned(self.partition, &last) {
+            let reason = format!("{last} arrived after its region or its sender was evicted");
+            return Err((RewindReason::Poison, reason));
+        }
         let poison = |rejection: CommitRejection| (RewindReason::Poison, rejection.to_string());
         if let Err(drift) = check_time(now, offered.commit.latest_wall_time()) {
             self.services
@@ -93,6 +103,19 @@ impl PartitionEngine {
             }
             outcome => Ok(outcome),
         }
+    }
+
+    /// Drops the commits that an evicted region delivered but that have not been applied. Must run
+    /// before each entry is built, because the remaining regions rely on the version vector that
+    /// this partition reports after the eviction.
+    pub(super) fn discard_fenced_commits(&mut self) {
+        let list = self.services.peers.list();
+        if self.fenced_epoch.replace(list.epoch()) == Some(list.epoch()) {
+            return;
+        }
+        self.inbox.discard(|source| is_fenced(list, source));
+        self.publish_missing(None);
+        self.publish_buffered_count();
     }
 
     /// Notifies the sending region that its commit was rejected. If this node fetched the commit
@@ -217,7 +240,7 @@ impl PartitionEngine {
     /// `status` shows the range until part of it is applied. The range is ignored if its changes
     /// arrived by another route during the fetch.
     pub(super) fn publish_missing(&self, missing: Option<MissingRange>) {
-        let state = self.pending_state();
+        let (state, list) = (self.pending_state(), self.services.peers.list());
         // Only the leader reports the group's missing changes.
         let leads = self.services.groups.leads(self.partition);
         let missing = missing.filter(|missing| {
@@ -230,7 +253,9 @@ impl PartitionEngine {
         self.services.partitions.update(self.partition, |view| {
             // Fetching a different range does not close the previously reported gap.
             let previous = view.missing.take().filter(|_| leads);
-            view.missing = missing.or_else(|| still_missing(previous, state));
+            let missing = missing.or_else(|| still_missing(previous, state));
+            // Changes that only an evicted region has will never arrive.
+            view.missing = missing.filter(|missing| !list.is_fenced(&missing.holder));
         });
     }
 
@@ -240,6 +265,11 @@ impl PartitionEngine {
             .partitions
             .update(self.partition, |view| view.held_commits = held);
     }
+}
+
+/// Returns whether commits that `source` delivers must be rejected.
+fn is_fenced(list: &RegionList, source: RegionId) -> bool {
+    list.is_fenced(&source) && !mutation::is_on(Mutation::AcceptEvictedWrites)
 }
 
 /// Returns the range `missing` if none of its changes have been applied. Otherwise returns `None`,

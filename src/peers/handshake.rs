@@ -108,6 +108,21 @@ impl Handshaker {
             table.offer(peer, remote);
         }
         let list = table.peers.list();
+        if let Some(remote) = remote {
+            let former = [
+                (list, remote, peer.region, node),
+                (remote, list, self.local.region, self.local.node),
+            ];
+            let mut former = former.into_iter();
+            if let Some((.., region, node)) =
+                former.find(|(new, old, region, _)| new.has_readmitted(region, old))
+            {
+                return Err(HandshakeError::Membership(format!(
+                    "{node} belongs to region {region} as it was before its removal: restart the \
+                     node with an empty data directory to let it rejoin"
+                )));
+            }
+        }
         let is_fenced = !is_local && list.state(&region).is_some_and(|state| !state.is_linked());
         if let Some(remote) =
             remote.filter(|remote| !is_fenced && list.compare(remote) == Comparison::Conflicting)

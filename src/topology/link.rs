@@ -382,6 +382,11 @@ impl Link {
             .is_some_and(|at| now.millis_since(at) <= timeout_ms)
     }
 
+    /// Returns the time of the last message from the node, if any has arrived since startup.
+    pub fn last_seen_at(&self) -> Option<Tick> {
+        self.inner.lock().last_seen_at
+    }
+
     /// Returns statistics on the batches shipped to the peer's region.
     pub fn shipped(&self) -> &ShippingStats {
         &self.region.shipped

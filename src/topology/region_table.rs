@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::model::ids::{PartitionCount, RegionId};
+use crate::model::mutation::{self, Mutation};
 use crate::model::region_list::{Comparison, NodeAddress, RegionEntry, RegionList};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::DialTarget;
@@ -20,6 +21,7 @@ use crate::topology::peer_regions::{PeerEpoch, PeerRegions};
 use crate::wire::keys::meta;
 use crate::wire::pauses::decode_pause;
 use crate::wire::region_list::encode_region_list;
+use crate::wire::values::decode_partition_state;
 
 /// The settings and ports from which links to other regions are created.
 pub(crate) struct RegionTableParts {
@@ -82,7 +84,12 @@ impl RegionTable {
     pub(crate) fn adopt(&self, list: &Arc<RegionList>) {
         let _writer = self.writer.lock();
         let previous = self.peers.current();
-        if previous.list.compare(list) != Comparison::Newer {
+        let local = &self.parts.local.region;
+        // Data from before a removal must never rejoin, so this node remains removed.
+        let is_former = list.has_readmitted(local, &previous.list) && self.parts.has_data();
+        let former = is_former.then(|| Arc::new(list.before_readmission(local, &previous.list)));
+        let list = former.as_ref().unwrap_or(list);
+        if (is_former && !list.is_valid()) || previous.list.compare(list) != Comparison::Newer {
             return;
         }
         drop(self.write(list));
@@ -137,7 +144,9 @@ impl RegionTableParts {
             (is_same(region) && is_same(local)).then(|| Arc::clone(peer))
         };
         let entries = list.entries().iter();
-        let remote = entries.filter(|entry| entry.id != local && entry.state.is_linked());
+        let remote = entries.filter(|entry| {
+            entry.id != local && (entry.state.is_linked() || mutation::is_on(Mutation::AcceptEvictedWrites))
+        });
         let regions = remote.map(|entry| kept(entry.id).unwrap_or_else(|| self.peer_region(entry)));
         let regions = regions.collect();
         PeerEpoch::new(local, list, regions)
@@ -166,6 +175,22 @@ impl RegionTableParts {
         };
         let nodes = nodes.iter().map(target).collect();
         Arc::new(PeerRegion::new(entry.id, nodes, settings, self.clock.tick()))
+    }
+
+    /// Returns whether any partition on this node has applied a change. A partition that cannot be
+    /// read counts as having data.
+    fn has_data(&self) -> bool {
+        self.partitions.ids().any(|partition| {
+            match self
+                .database
+                .store
+                .get(Family::Meta, &meta::partition_state(partition))
+            {
+                Ok(None) => false,
+                Ok(Some(bytes)) => !decode_partition_state(&bytes).is_ok_and(|state| state.vector.is_empty()),
+                Err(_) => true,
+            }
+        })
     }
 
     fn warn_if_different(&self, list: &RegionList) {

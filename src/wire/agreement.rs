@@ -8,6 +8,8 @@ use crate::model::record::{RecordId, RecordType};
 use crate::wire::codec::{self, DecodeError};
 
 const FORMAT: u8 = 1;
+/// The leading colon keeps a key from being read as a setting of a namespace.
+const PREFIX: &str = ":agreement:";
 
 /// Returns the ID of the record that stores a region's state for a subject. Only that region
 /// writes the record.
@@ -17,9 +19,14 @@ const FORMAT: u8 = 1;
 /// [`AGREEMENT_SUBJECT_BYTES_MAX`](crate::model::limits::AGREEMENT_SUBJECT_BYTES_MAX).
 #[must_use]
 pub fn record_of(subject: &str, region: RegionId) -> RecordId {
-    // The leading colon keeps the key from being read as a setting of a namespace.
-    let key = Key::new(&format!(":agreement:{region}:{subject}")).expect("a subject is shorter than a key");
+    let key = Key::new(&format!("{PREFIX}{region}:{subject}")).expect("a subject is shorter than a key");
     RecordId::new(Namespace::system(), RecordType::Register, key)
+}
+
+/// Returns whether a record stores a region's agreement state.
+#[must_use]
+pub fn is_vote(namespace: &Namespace, key: &Key) -> bool {
+    *namespace == Namespace::system() && key.as_str().starts_with(PREFIX)
 }
 
 #[must_use]

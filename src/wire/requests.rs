@@ -15,16 +15,19 @@ use serde::{Deserialize, Serialize};
 use crate::model::change::Content;
 use crate::model::chunk::ChunkScope;
 use crate::model::ids::{Key, Namespace};
+use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
 use crate::model::object::{ChunkId, ObjectVersion, pair_bytes};
 use crate::model::paxos::Proposal;
 use crate::model::placement::are_colocated;
 use crate::model::record::Version;
+use crate::model::region_list::Epoch;
 use crate::model::request::{
     Action, Operation, PageRequest, Precondition, Query, Request, Transaction, WriteRequest,
 };
 use crate::model::session::{Consistency, SessionToken};
+use crate::model::vector::Dot;
 use crate::wire::codec::{self, DecodeError};
 
 const REQUEST_FORMAT: u8 = 1;
@@ -50,8 +53,27 @@ pub enum PeerRequest {
         /// How long the receiver may wait for the settings to take effect.
         timeout: Duration,
     },
+    /// Queries a node on behalf of a region's departure.
+    Departure(DepartureRequest),
     /// Requests the vote of the receiver's region in a decision among regions.
     Vote { subject: String, proposal: Proposal },
+}
+
+/// A query that supports a decommission, an eviction or a readmission.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DepartureRequest {
+    /// Returns the version vectors of the receiver's region, once its nodes have adopted this epoch
+    /// of the region list and their earlier writes have finished.
+    Vectors(Epoch),
+    /// Checks that the node has adopted this epoch of the region list.
+    Epoch(Epoch),
+    /// Returns the reason why the departure of this region has not finished.
+    Obstacle(RegionId),
+    /// Lists the stored chunks that follow the cursor. Used only within a region.
+    Chunks(Option<ChunkId>),
+    /// Returns the next commits that the node's removed region never shipped. Used only within a
+    /// region.
+    Unshipped(PartitionId, Option<Dot>),
 }
 
 /// A request concerning the chunks stored on the receiving node.
@@ -83,7 +105,7 @@ impl PeerRequest {
             Self::Execute(request) => check_request(request)?,
             Self::Chunks(request) => check_chunks(request)?,
             Self::Vote { subject, proposal } => check_vote(subject, proposal)?,
-            Self::Status | Self::Digest | Self::ConfirmSettings { .. } => {}
+            Self::Departure(_) | Self::Status | Self::Digest | Self::ConfirmSettings { .. } => {}
         }
         Ok(request)
     }

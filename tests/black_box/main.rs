@@ -24,6 +24,7 @@ mod convergence;
 mod corruption;
 mod crashes;
 mod deletes;
+mod departures;
 mod dev;
 mod disks;
 mod garbage;

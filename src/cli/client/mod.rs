@@ -7,6 +7,7 @@
 pub(crate) mod cluster;
 pub(crate) mod credentials;
 mod data;
+mod departures;
 mod error;
 pub(crate) mod options;
 mod outgoing;

@@ -247,6 +247,16 @@ impl Inbox {
         missing.into_values().collect()
     }
 
+    /// Drops the buffered commits for which `is_unwanted` returns `true`, given their source region.
+    pub fn discard(&mut self, is_unwanted: impl Fn(RegionId) -> bool) {
+        let unwanted = self.buffered.iter().filter(|(_, held)| is_unwanted(held.source));
+        let positions: Vec<_> = unwanted.map(|(position, _)| *position).collect();
+        for position in positions {
+            self.contiguous_seqs.remove(&position.0);
+            self.remove(position);
+        }
+    }
+
     /// Drops all buffered commits, for example when the partition is reloaded. Sources resend
     /// unacknowledged commits.
     pub fn clear(&mut self) {

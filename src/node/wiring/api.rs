@@ -25,6 +25,7 @@ pub(crate) fn build(
     let settings = Arc::new(ApiSettings {
         write_timeout: config.http.request_timeout,
         body_timeout: Duration::from_millis(limits::BODY_READ_MS_MAX),
+        node_urls: config.http_urls(),
         s3_url: config.s3_url(&node.identity.node),
         s3_domain: config.objects.domain.clone(),
         s3_global_names: config.objects.global_names,
@@ -60,6 +61,8 @@ pub(crate) fn build(
         regions: Arc::clone(&coordinator.regions),
         access_keys: Arc::clone(&coordinator.access_keys),
         audit_heads: Arc::clone(&coordinator.audit_heads),
+        departures: Arc::clone(&coordinator.departures),
+        departure_survey: Arc::clone(&coordinator.departure_survey),
         inspector: Arc::clone(&coordinator.inspector),
         missing_objects: MissingObjects(objects.clone()),
         region_admin: Arc::clone(&coordinator.region_admin),

@@ -12,6 +12,8 @@ use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::coordinator::configuration::Configuration;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::consistency::Guarantees;
+use crate::coordinator::departure_survey::DepartureSurvey;
+use crate::coordinator::departures::Departures;
 use crate::coordinator::dropped_data::DroppedData;
 use crate::coordinator::elections::Elections;
 use crate::coordinator::executor::Executor;
@@ -84,6 +86,8 @@ pub(crate) struct Coordinator {
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
     pub(crate) access_keys: Arc<AccessKeys>,
     pub(crate) audit_heads: Arc<AuditHeads>,
+    pub(crate) departures: Arc<Departures>,
+    pub(crate) departure_survey: Arc<DepartureSurvey>,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) region_admin: Arc<RegionAdmin>,
@@ -113,14 +117,14 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let replicas = component!(Replicas:
         node.{identity, clock, groups, partitions, homes, resync_progress}, read_index, forwarded_writes);
     let sessions = component!(Sessions:
-        node.{identity, clock, hybrid_clock, database, local_replica, partitions},
+        node.{identity, clock, hybrid_clock, database, local_replica, peers, partitions},
         router, tokens, replicas);
     let global_quorum = component!(GlobalQuorum:
         node.{identity, peers, groups, partitions, namespaces}, handles, shippers);
     let staleness = component!(Staleness:
         node.{identity, clock, peers, partitions, health}, max_staleness);
     let home_claims = component!(HomeClaims:
-        node.{identity, groups, namespaces, homes}, replicas);
+        node.{identity, peers, groups, namespaces, homes}, replicas);
     let guarantees = component!(Guarantees:
         node.{identity, local_replica, groups, namespaces},
         regions, replicas, sessions, global_quorum, staleness, home_claims);
@@ -171,9 +175,14 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, clock, chunks, peers, groups, partitions, admissions, quotas, violations});
     let chunk_replicator = component!(ChunkReplicator:
         node.{identity, database, peers, nodes}, raft, local_chunks);
+    let obstacles = Arc::default();
+    let departure_survey = component!(DepartureSurvey:
+        node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
+    let departures = component!(Departures:
+        node.{identity, clock, peers, groups, partitions}, membership, handovers, executor, departure_survey);
     let peer_handler = component!(PeerHandler:
         node.{identity, access, authorizer, violations},
-        admitter, agreement, confirmations, executor, inspector, local_chunks);
+        admitter, agreement, confirmations, departure_survey, executor, inspector, local_chunks);
 
     let weak_handler = Arc::downgrade(&peer_handler);
     node.peer_handler.set(weak_handler);
@@ -189,6 +198,8 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         chunk_replicator,
         access_keys,
         audit_heads,
+        departures,
+        departure_survey,
         inspector,
         membership,
         region_admin,
@@ -206,6 +217,7 @@ pub(crate) fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supe
     let executor = Arc::clone(&coordinator.executor);
     Arc::clone(&coordinator.handovers).start(executor, supervisor);
     Arc::clone(&coordinator.region_admin).start(supervisor);
+    Arc::clone(&coordinator.departures).start(supervisor);
     Arc::clone(&coordinator.access_keys).start(supervisor);
     Arc::clone(&coordinator.usage_refresher).start(supervisor);
     Arc::clone(&coordinator.dropped_data).start(supervisor);

@@ -19,6 +19,7 @@ use atoll::model::object::{ChunkId, null_version, upload_part};
 use atoll::model::paxos::{Ballot, Proposal};
 use atoll::model::policy::{ConditionKey, Permission, RequestContext};
 use atoll::model::record::RecordType;
+use atoll::model::region_list::Epoch;
 use atoll::model::request::{
     Action, Applied, BatchRejection, Operation, Origin, PageRequest, Precondition, Query, Request,
     Transaction, WriteEffect, WriteRejection, WriteRequest,
@@ -31,7 +32,7 @@ use atoll::model::rows::ObjectSummary;
 use atoll::model::session::{Consistency, SessionToken};
 use atoll::model::trace::{SpanId, TraceContext, TraceId};
 use atoll::model::usage::Usage;
-use atoll::wire::requests::{ChunkRequest, PeerRequest, encode_response};
+use atoll::wire::requests::{ChunkRequest, DepartureRequest, PeerRequest, encode_response};
 use bytes::Bytes;
 
 use super::values as samples;
@@ -427,6 +428,14 @@ pub(super) fn all() -> Vec<Seed> {
             Bytes::from_static(b"chunk"),
         )),
         PeerRequest::Chunks(ChunkRequest::InUse(vec![chunk])),
+        PeerRequest::Departure(DepartureRequest::Vectors(Epoch(3))),
+        PeerRequest::Departure(DepartureRequest::Epoch(Epoch(3))),
+        PeerRequest::Departure(DepartureRequest::Obstacle("eu".parse().unwrap())),
+        PeerRequest::Departure(DepartureRequest::Chunks(Some(chunk))),
+        PeerRequest::Departure(DepartureRequest::Unshipped(
+            atoll::model::ids::PartitionId(3),
+            None,
+        )),
     ]
     .map(|request| request.encode().to_vec());
     let principals = [Principal::Anonymous, Principal::Operator].map(|principal| Request {

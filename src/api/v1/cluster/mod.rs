@@ -6,6 +6,7 @@
 pub(crate) mod audit;
 pub(crate) mod configuration;
 mod conflicts;
+pub(crate) mod departures;
 pub(crate) mod digest;
 pub(crate) mod keys;
 pub(crate) mod missing_objects;
@@ -15,6 +16,7 @@ pub(crate) mod regions;
 mod remote_region;
 pub(crate) mod scrub;
 mod status;
+pub(crate) mod unshipped;
 pub(crate) mod workers;
 
 #[cfg(test)]

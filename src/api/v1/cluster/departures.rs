@@ -1,0 +1,221 @@
+//! Endpoints that decommission, evict and readmit regions.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use utoipa::ToSchema;
+
+use super::unshipped;
+use crate::api::endpoints::Parameter::Text;
+use crate::api::endpoints::Verb::{Delete, Get, Post};
+use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::state::ClusterApi;
+use crate::api::v1::data::data_headers::DataHeaders;
+use crate::api::{path, responses};
+use crate::model::ids::RegionId;
+use crate::model::limits;
+
+pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/regions/{region}",
+        "Returns a region's state, its homes and the progress of its departure.",
+        Handler::Operators("region.get", |api, http| Box::pin(get(api, http))),
+    )
+    .responses(200, "The region", json::<RegionDetail>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/regions/{region}/decommission",
+        "Starts to retire a running region without losing data. The region stops accepting \
+         writes, hands over its homes, ships its data and leaves the cluster.",
+        Handler::Operators("region.decommission", |api, http| {
+            Box::pin(decommission(api, http))
+        }),
+    )
+    .query(&[SUCCESSOR])
+    .responses(202, "The decommission is in progress", json::<RegionDetail>()),
+    Endpoint::new(
+        Delete,
+        "/v1/cluster/regions/{region}/decommission",
+        "Cancels a decommission. Homes that have already moved do not move back.",
+        Handler::Operators("region.reactivate", |api, http| Box::pin(cancel(api, http))),
+    )
+    .responses(200, "The region is active again", json::<RegionDetail>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/regions/{region}/evict",
+        "Starts to remove a region that is permanently lost. Writes that no other region has \
+         received are abandoned.",
+        Handler::Operators("region.evict", |api, http| Box::pin(evict(api, http))),
+    )
+    .query(&[
+        SUCCESSOR,
+        Text(
+            "force",
+            "If `true`, evicts the region even if it is reachable or a majority of regions is not",
+        ),
+        Text("dry_run", "If `true`, checks the request and changes nothing"),
+    ])
+    .responses(
+        202,
+        "The eviction is in progress, or would be accepted",
+        json::<RegionDetail>(),
+    ),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/regions/{region}/readmit",
+        "Lets a removed region join again. Its nodes must restart with empty data directories.",
+        Handler::Operators("region.readmit", |api, http| Box::pin(readmit(api, http))),
+    )
+    .responses(202, "The region may join", json::<RegionDetail>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/regions/{region}/unshipped",
+        "Lists the writes that this node's region had not shipped when it was removed.",
+        Handler::Operators("region.unshipped", |api, http| {
+            Box::pin(unshipped::list(api, http))
+        }),
+    )
+    .query(&[Text(
+        "after",
+        "Pagination cursor: the `next` value of the previous page",
+    )])
+    .responses(200, "A page of writes", json::<unshipped::UnshippedPage>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/regions/{region}/unshipped/{chunk}",
+        "Returns a chunk or a manifest of an object that this node's removed region had not shipped.",
+        Handler::Operators("region.chunk", |api, http| Box::pin(unshipped::chunk(api, http))),
+    )
+    .responses(
+        200,
+        "The stored bytes",
+        Content::Other("application/octet-stream"),
+    ),
+];
+
+const SUCCESSOR: Parameter = Text(
+    "successor",
+    "The region that takes over the homes and multipart uploads. Defaults to this node's region, \
+     or to the first other active region by name",
+);
+
+/// A region, as seen from the responding node.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RegionDetail {
+    /// Region name.
+    pub(crate) region: String,
+    /// `joining`, `active`, `leaving`, `evicting` or `removed`.
+    pub(crate) state: String,
+    /// The region that takes over if this region departs.
+    pub(crate) successor: String,
+    /// Number of namespaces whose home is still this region.
+    pub(crate) home_count: u64,
+    /// The first 1000 of those namespaces.
+    pub(crate) homes: Vec<String>,
+    /// Time since the last message from the region. Null if none has arrived since the responding
+    /// node started, or if the node has no link to the region.
+    pub(crate) last_contact_ms: Option<u64>,
+    /// Number of changes that the region has reported and the responding node has not applied.
+    pub(crate) behind_changes: u64,
+    /// The step that a departure is waiting for, if known.
+    pub(crate) waiting_for: Option<String>,
+    /// URLs of the nodes of the other active regions, according to the responding node's
+    /// regions.toml.
+    pub(crate) other_endpoints: Vec<String>,
+}
+
+async fn detail(api: &ClusterApi, region: RegionId) -> Result<RegionDetail, Problem> {
+    let view = api.departures.view(region).await?;
+    let urls = api.settings.node_urls.iter();
+    let others = urls.filter(|(other, _)| *other != region && api.regions.contains(other));
+    let homes = view.homes.iter().take(limits::LISTING_MAX);
+    Ok(RegionDetail {
+        region: region.to_string(),
+        state: view.state.to_string(),
+        successor: view.successor.to_string(),
+        home_count: view.homes.len() as u64,
+        homes: homes.map(ToString::to_string).collect(),
+        last_contact_ms: view.last_contact_ms,
+        behind_changes: view.behind_changes,
+        waiting_for: view.waiting_for,
+        other_endpoints: others.map(|(_, url)| url.clone()).collect(),
+    })
+}
+
+fn successor(http: &HttpRequest<'_>) -> Result<Option<RegionId>, Problem> {
+    let parsed = http.query.text("successor").map(str::parse).transpose();
+    parsed.map_err(|error| Problem::invalid(format!("in the query: {error}")))
+}
+
+fn timeout(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Duration, Problem> {
+    let timeout = DataHeaders::parse(&api.sessions, http)?.timeout;
+    Ok(timeout.unwrap_or(api.settings.write_timeout))
+}
+
+async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    Ok(responses::json(
+        &detail(api, path::region(http.params[0])?).await?,
+    ))
+}
+
+async fn decommission(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (region, deadline) = (
+        path::region(http.params[0])?,
+        Instant::now() + timeout(api, http)?,
+    );
+    api.departures
+        .decommission(region, successor(http)?, deadline)
+        .await?;
+    Ok(responses::json_with_status(
+        StatusCode::ACCEPTED,
+        &detail(api, region).await?,
+    ))
+}
+
+async fn cancel(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (region, deadline) = (
+        path::region(http.params[0])?,
+        Instant::now() + timeout(api, http)?,
+    );
+    api.departures.cancel(region, deadline).await?;
+    get(api, http).await
+}
+
+async fn evict(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (region, successor) = (path::region(http.params[0])?, successor(http)?);
+    let (is_forced, timeout) = (http.query.flag("force")?, timeout(api, http)?);
+    if !http.query.flag("dry_run")? {
+        api.departures
+            .evict(region, successor, is_forced, timeout)
+            .await?;
+        return Ok(responses::json_with_status(
+            StatusCode::ACCEPTED,
+            &detail(api, region).await?,
+        ));
+    }
+    api.departures
+        .check_eviction(region, successor, is_forced)
+        .await?;
+    let mut detail = detail(api, region).await?;
+    if let Some(successor) = successor {
+        detail.successor = successor.to_string();
+    }
+    Ok(responses::json_with_status(StatusCode::ACCEPTED, &detail))
+}
+
+async fn readmit(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (region, deadline) = (
+        path::region(http.params[0])?,
+        Instant::now() + timeout(api, http)?,
+    );
+    api.departures.readmit(region, deadline).await?;
+    Ok(responses::json_with_status(
+        StatusCode::ACCEPTED,
+        &detail(api, region).await?,
+    ))
+}

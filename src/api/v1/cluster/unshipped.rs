@@ -1,0 +1,215 @@
+//! Endpoints that export the writes that a removed region never shipped.
+
+use std::collections::BTreeSet;
+
+use axum::http::{HeaderValue, StatusCode};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use data_encoding::HEXLOWER;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use utoipa::ToSchema;
+
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::state::ClusterApi;
+use crate::api::{path, responses};
+use crate::model::change::{Change, Commit, Content, Delta};
+use crate::model::errors::RegionError;
+use crate::model::hlc::WallTime;
+use crate::model::ids::{Incarnation, Namespace, PartitionId, RegionId, ReplicaId};
+use crate::model::object::{ChunkId, ObjectBytes, ObjectValue, ObjectVersion};
+use crate::model::record::Version;
+use crate::model::vector::Dot;
+use crate::ports::clock::format_wall_time;
+use crate::wire::{agreement, audit_head};
+
+/// A page of unshipped writes.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub(crate) struct UnshippedPage {
+    /// The writes, in the order in which each key received them. Every write has `namespace`,
+    /// `type`, `key`, `version` and `change`, and the fields of `atoll load` for its type.
+    #[schema(value_type = Vec<Object>)]
+    pub(crate) writes: Vec<Map<String, Value>>,
+    /// Number of writes that cannot be listed, because the log was truncated at its size limit.
+    pub(crate) truncated: u64,
+    /// Nodes of the region that did not respond. They may have further writes.
+    pub(crate) unreachable: BTreeSet<String>,
+    /// Opaque cursor to pass as `after` for the next page. Null on the last page.
+    pub(crate) next: Option<String>,
+}
+
+pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let region = local_region(api, http)?;
+    let invalid = || Problem::invalid("in the query: `after` must be the `next` value of a previous page");
+    let cursor = http.query.text("after").map(|text| parse_cursor(region, text));
+    let cursor = cursor.map(|cursor| cursor.ok_or_else(invalid)).transpose()?;
+    let (first, mut after) = cursor.map_or((PartitionId(0), None), |(first, after)| (first, Some(after)));
+    let mut page = UnshippedPage::default();
+    for partition in api.identity.partitions.ids().filter(|id| *id >= first) {
+        let (range, unreachable) = api.departure_survey.unshipped(partition, after.take()).await?;
+        page.unreachable
+            .extend(unreachable.iter().map(ToString::to_string));
+        let Some(range) = range else { continue };
+        if range.commits.is_empty() {
+            page.truncated = range.last.seq.saturating_sub(range.first.seq) + 1;
+        }
+        page.writes = range
+            .commits
+            .iter()
+            .flat_map(|encoded| writes(&encoded.commit))
+            .collect();
+        page.next = Some(format!(
+            "{partition}.{}.{}",
+            range.last.replica.incarnation.0, range.last.seq
+        ));
+        break;
+    }
+    Ok(responses::json(&page))
+}
+
+pub(super) async fn chunk(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    local_region(api, http)?;
+    let bytes = HEXLOWER.decode(http.params[1].as_bytes()).ok();
+    let id = bytes
+        .and_then(|bytes| bytes.try_into().ok())
+        .map(ChunkId::from_bytes);
+    let id = id
+        .ok_or_else(|| Problem::invalid("in the path: expected a chunk from the list of unshipped writes"))?;
+    let bytes = api.departure_survey.read_chunk(id).await?;
+    let content_type = HeaderValue::from_static("application/octet-stream");
+    Ok(responses::raw(StatusCode::OK, content_type, bytes))
+}
+
+/// Checks that the path names this node's region, and returns that region.
+fn local_region(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<RegionId, Problem> {
+    let (region, local) = (path::region(http.params[0])?, api.identity.region);
+    if region == local {
+        return Ok(region);
+    }
+    let reason = format!("this node belongs to {local}: send the request to a node of {region}");
+    Err(RegionError::Conflict(reason).into())
+}
+
+fn parse_cursor(region: RegionId, text: &str) -> Option<(PartitionId, Dot)> {
+    let (partition, rest) = text.split_once('.')?;
+    let (incarnation, seq) = rest.split_once('.')?;
+    let incarnation = Incarnation(incarnation.parse().ok()?);
+    let after = Dot {
+        replica: ReplicaId { region, incarnation },
+        seq: seq.parse().ok()?,
+    };
+    Some((PartitionId(partition.parse().ok()?), after))
+}
+
+/// Renders the changes of a commit, except for internal bookkeeping.
+fn writes(commit: &Commit) -> impl Iterator<Item = Map<String, Value>> {
+    let changes = commit.changes.iter().enumerate();
+    changes.filter_map(|(position, change)| write(change, commit.change_meta(position).version()))
+}
+
+fn write(Change { record, delta }: &Change, version: Version) -> Option<Map<String, Value>> {
+    let (change, fields) = match record.namespace == Namespace::iam() {
+        true if record.key.as_str().starts_with(audit_head::PREFIX) => return None,
+        // The operator needs to know that an access key changed, but not its stored form.
+        true => ("update", json!({})),
+        false if agreement::is_vote(&record.namespace, &record.key) => return None,
+        false => describe(delta)?,
+    };
+    let mut common = json!({
+        "namespace": record.namespace.without_generation().as_str(),
+        "type": record.record_type.name(),
+        "key": record.key.as_str(),
+        "version": version.to_string(),
+        "change": change,
+    });
+    if let Some(expires_at) = expiration(delta) {
+        common["expires_at"] = json!(format_wall_time(expires_at));
+    }
+    let objects = [common, fields].into_iter().filter_map(|value| match value {
+        Value::Object(fields) => Some(fields),
+        _ => None,
+    });
+    Some(objects.flatten().collect())
+}
+
+/// Returns the kind of change and the fields that describe it, or `None` for internal changes.
+fn describe(delta: &Delta) -> Option<(&'static str, Value)> {
+    Some(match delta {
+        Delta::Register { content, .. } => match content {
+            Some(content) => ("put", register(content)),
+            None => ("delete", json!({})),
+        },
+        Delta::CounterTotals {
+            increments,
+            decrements,
+            ..
+        } => (
+            "totals",
+            json!({"increments": increments, "decrements": decrements}),
+        ),
+        Delta::CounterFloors { .. } | Delta::FlagRemove | Delta::Drop(_) => ("delete", json!({})),
+        Delta::MemberAdd { member } | Delta::MemberAddUntil { member, .. } => {
+            ("put", json!({"members": [member]}))
+        }
+        Delta::MemberRemove { member } => ("delete", json!({"members": [member]})),
+        Delta::FieldPut { field, value } | Delta::FieldPutUntil { field, value, .. } => {
+            let value: Value = serde_json::from_slice(value).unwrap_or_default();
+            ("put", json!({"fields": {field.as_str(): value}}))
+        }
+        Delta::FieldRemove { field } => ("delete", json!({"fields": {field.as_str(): null}})),
+        Delta::FlagPut { enabled } | Delta::FlagPutUntil { enabled, .. } => {
+            ("put", json!({"value": enabled}))
+        }
+        Delta::ObjectPut { part, value } => match value {
+            ObjectValue::Version(version) if !version.is_delete_marker => ("put", object(version)),
+            ObjectValue::Tags(tags) => ("update", json!({"part": part, "tags": tags.tags})),
+            ObjectValue::Version(_) | ObjectValue::Tombstone { .. } => ("delete", json!({})),
+        },
+        Delta::ObjectRemove { part } => ("delete", json!({"part": part})),
+        // A completed upload appears as an object.
+        Delta::UploadPut { .. } | Delta::UploadRemove { .. } | Delta::Purge(_) => return None,
+    })
+}
+
+fn expiration(delta: &Delta) -> Option<WallTime> {
+    match delta {
+        Delta::Register { content, .. } => content.as_ref()?.expires_at,
+        Delta::MemberAddUntil { expires_at, .. }
+        | Delta::FieldPutUntil { expires_at, .. }
+        | Delta::FlagPutUntil { expires_at, .. } => Some(*expires_at),
+        _ => None,
+    }
+}
+
+fn register(content: &Content) -> Value {
+    // Escaping control characters would make the text six times as long.
+    let is_plain = |text: &&str| {
+        text.chars()
+            .all(|c| !c.is_control() || matches!(c, '\n' | '\r' | '\t'))
+    };
+    let mut fields = match std::str::from_utf8(&content.payload).ok().filter(is_plain) {
+        Some(text) => json!({"value": text}),
+        None => json!({"value_base64": STANDARD.encode(&content.payload)}),
+    };
+    fields["content_type"] = json!(content.content_type);
+    fields
+}
+
+fn object(version: &ObjectVersion) -> Value {
+    let headers: Vec<_> = version.visible_headers().collect();
+    let mut fields = json!({
+        "size": version.size,
+        "etag": version.etag,
+        "headers": headers,
+        "metadata": version.metadata,
+        "tags": version.tags,
+    });
+    let ids: Vec<String> = version.chunks().iter().map(ToString::to_string).collect();
+    match &version.bytes {
+        ObjectBytes::Inline(bytes) => fields["value_base64"] = json!(STANDARD.encode(bytes)),
+        ObjectBytes::Chunks(_) => fields["chunks"] = json!(ids),
+        ObjectBytes::Manifests(_) => fields["manifests"] = json!(ids),
+    }
+    fields
+}

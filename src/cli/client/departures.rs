@@ -1,0 +1,63 @@
+//! Client methods for decommissioning, evicting and readmitting regions.
+
+use bytes::Bytes;
+use hyper::Method;
+
+use super::{Client, ClientError, Request, RequestPath, WithRawJson};
+use crate::api::v1::cluster::departures::RegionDetail;
+use crate::api::v1::cluster::unshipped::UnshippedPage;
+use crate::model::ids::RegionId;
+
+type DetailResult = Result<WithRawJson<RegionDetail>, ClientError>;
+
+fn region_path(region: RegionId) -> Result<RequestPath, ClientError> {
+    Ok(RequestPath::new("/v1/cluster/regions").segment(region.as_str())?)
+}
+
+impl Client {
+    pub(crate) async fn region(&self, region: RegionId) -> DetailResult {
+        let operation = format!("get the state of region {region}");
+        self.request_json(Method::GET, region_path(region)?, &operation)
+            .await
+    }
+
+    /// Changes a region's membership. `action` is `decommission`, `evict` or `readmit`, and `flags`
+    /// lists the Boolean query parameters to set.
+    pub(crate) async fn change_region(
+        &self,
+        region: RegionId,
+        action: &str,
+        successor: Option<RegionId>,
+        flags: &[&'static str],
+    ) -> DetailResult {
+        let path = region_path(region)?.segment(action)?;
+        let path = path.query_optional("successor", successor.as_ref().map(RegionId::as_str));
+        let path = flags.iter().fold(path, |path, flag| path.query(flag, "true"));
+        self.request_json(Method::POST, path, &format!("{action} region {region}"))
+            .await
+    }
+
+    pub(crate) async fn cancel_decommission(&self, region: RegionId) -> DetailResult {
+        let path = region_path(region)?.segment("decommission")?;
+        let operation = format!("cancel the decommission of region {region}");
+        self.request_json(Method::DELETE, path, &operation).await
+    }
+
+    pub(crate) async fn unshipped(
+        &self,
+        region: RegionId,
+        after: Option<&str>,
+    ) -> Result<UnshippedPage, ClientError> {
+        let path = region_path(region)?
+            .segment("unshipped")?
+            .query_optional("after", after);
+        let operation = format!("export the unshipped writes of region {region}");
+        self.send_json(Request::get(path), &operation).await
+    }
+
+    pub(crate) async fn unshipped_chunk(&self, region: RegionId, chunk: &str) -> Result<Bytes, ClientError> {
+        let path = region_path(region)?.segment("unshipped")?.segment(chunk)?;
+        let operation = || format!("export object data from region {region}");
+        Ok(self.send(Request::get(path), &operation).await?.body)
+    }
+}

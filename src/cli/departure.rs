@@ -1,0 +1,196 @@
+//! `atoll region decommission` and `atoll region evict`: remove a region and follow the progress.
+
+use std::io::{self, IsTerminal as _};
+use std::time::Duration;
+
+use clap::Args;
+
+use crate::api::v1::cluster::departures::RegionDetail;
+use crate::cli::client::Client;
+use crate::cli::client_command::Context;
+use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::text;
+use crate::model::ids::RegionId;
+
+/// Interval between progress checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of namespaces that the eviction plan lists by name.
+const HOMES_SHOWN_MAX: usize = 20;
+
+/// Arguments common to `decommission` and `evict`.
+#[derive(Debug, Args)]
+pub(crate) struct DepartureArgs {
+    /// Name of the region
+    region: RegionId,
+    /// Region that takes over the homes; defaults to the endpoint's region, or to the first other
+    /// region by name
+    #[arg(long, value_name = "REGION")]
+    successor: Option<RegionId>,
+    /// Return once the change has started, without waiting for it to complete
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// Arguments of `region decommission`.
+#[derive(Debug, Args)]
+pub(crate) struct DecommissionArgs {
+    #[command(flatten)]
+    departure: DepartureArgs,
+    /// Cancel a decommission that is in progress
+    #[arg(long, conflicts_with_all = ["successor", "no_wait"])]
+    cancel: bool,
+}
+
+/// Arguments of `region evict`.
+#[derive(Debug, Args)]
+pub(crate) struct EvictArgs {
+    #[command(flatten)]
+    departure: DepartureArgs,
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    yes: bool,
+    /// Evict the region even if it is reachable, or if a majority of regions is not
+    #[arg(long)]
+    force: bool,
+}
+
+pub(crate) async fn decommission(args: DecommissionArgs, context: &mut Context) -> Result<Outcome, CliError> {
+    let client = context.connection.client()?;
+    let DepartureArgs {
+        region, successor, ..
+    } = args.departure;
+    if args.cancel {
+        let (raw, _) = client.cancel_decommission(region).await?;
+        context.show(&raw, &format!("region {region} is active again"))?;
+        return Ok(Outcome::Success);
+    }
+    client
+        .change_region(region, "decommission", successor, &[])
+        .await?;
+    follow(&client, &args.departure, context).await
+}
+
+pub(crate) async fn evict(args: EvictArgs, context: &mut Context) -> Result<Outcome, CliError> {
+    let client = context.connection.client()?;
+    let DepartureArgs {
+        region, successor, ..
+    } = args.departure;
+    let flags: &[&str] = if args.force { &["force"] } else { &[] };
+    let dry_run = [flags, &["dry_run"]].concat();
+    let (_, detail) = client.change_region(region, "evict", successor, &dry_run).await?;
+    if detail.state != "evicting" {
+        note(&text::escape_lines(&plan(&detail)));
+        if !args.yes {
+            confirm(region)?;
+        }
+        client.change_region(region, "evict", successor, flags).await?;
+    }
+    follow(&client, &args.departure, context).await
+}
+
+/// Describes what an eviction may lose.
+fn plan(detail: &RegionDetail) -> String {
+    let RegionDetail {
+        region, successor, ..
+    } = detail;
+    #[expect(clippy::cast_precision_loss, reason = "the time is only displayed")]
+    let contact = match detail.last_contact_ms {
+        Some(ms) => format!("{} ago", text::milliseconds(ms as f64)),
+        None => "none since the responding node started".to_owned(),
+    };
+    let shown = &detail.homes[..detail.homes.len().min(HOMES_SHOWN_MAX)];
+    let homes = match (shown.len() as u64, shown.join(", ")) {
+        (0, _) => "none".to_owned(),
+        (count, names) if count == detail.home_count => format!("{names} (moving to {successor})"),
+        (count, names) => {
+            let more = text::count(detail.home_count.saturating_sub(count));
+            format!("{names} and {more} more (moving to {successor})")
+        }
+    };
+    format!(
+        "Evicting {region} abandons every write that no other region has received from it.\n  \
+         last contact:  {contact}\n  \
+         known backlog: {}, plus all writes since the last contact\n  \
+         homes:         {homes}\n\
+         Make sure that {region} serves no clients. If its disks survive, `atoll region readmit` \
+         can export the abandoned writes.",
+        text::plural(detail.behind_changes, "change")
+    )
+}
+
+fn confirm(region: RegionId) -> Result<(), CliError> {
+    let stdin = io::stdin();
+    if !stdin.is_terminal() {
+        let message = format!("region {region} was not evicted: pass --yes to confirm");
+        return Err(CliError::Usage(message));
+    }
+    note("Type the name of the region to evict it:");
+    let mut line = String::new();
+    stdin
+        .read_line(&mut line)
+        .map_err(|source| CliError::io("read the confirmation", source))?;
+    if line.trim() != region.as_str() {
+        let message = format!("region {region} was not evicted, because the name did not match");
+        return Err(CliError::Input(message));
+    }
+    Ok(())
+}
+
+/// Prints the progress until the region has been removed and all its homes have moved.
+async fn follow(client: &Client, args: &DepartureArgs, context: &mut Context) -> Result<Outcome, CliError> {
+    let (region, mut last_reported) = (args.region, String::new());
+    loop {
+        let (raw, detail) = client.region(region).await?;
+        let (state, homes) = (detail.state.as_str(), text::plural(detail.home_count, "home"));
+        if state == "removed" && detail.home_count == 0 {
+            let done =
+                format!("region {region} was removed: shut down its nodes and delete it from regions.toml");
+            context.show(&raw, &done)?;
+            return Ok(Outcome::Success);
+        }
+        if matches!(state, "active" | "joining") {
+            context.show(
+                &raw,
+                &format!("region {region} is {state}: its departure was canceled"),
+            )?;
+            return Ok(Outcome::Negative);
+        }
+        let mut progress = format!("region {region} is {state}, with {homes} left to move");
+        if args.no_wait {
+            context.show(&raw, &progress)?;
+            return Ok(Outcome::Success);
+        }
+        if let Some(obstacle) = &detail.waiting_for {
+            progress = format!("{progress}: {}", text::escape(obstacle));
+        }
+        if progress != last_reported {
+            note(&progress);
+            last_reported = progress;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plan_shows_what_may_be_lost() {
+        let detail = RegionDetail {
+            region: "eu".to_owned(),
+            state: "active".to_owned(),
+            successor: "us".to_owned(),
+            home_count: 25,
+            homes: (0..25).map(|number| format!("n{number}")).collect(),
+            last_contact_ms: None,
+            behind_changes: 7,
+            waiting_for: None,
+            other_endpoints: Vec::new(),
+        };
+        let text = plan(&detail);
+        for expected in ["none since", "7 changes", "n19 and 5 more (moving to us)"] {
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+}

@@ -1,0 +1,388 @@
+//! Queries between nodes on behalf of a departure: version vectors behind a fence, chunks that
+//! exist only in a leaving region, and the writes that a removed region never shipped.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
+use crate::coordinator::departures::Obstacles;
+use crate::coordinator::writer::Writer;
+use crate::model::change::EncodedCommit;
+use crate::model::errors::RegionError;
+use crate::model::ids::{NodeId, PartitionId, RegionId};
+use crate::model::limits;
+use crate::model::object::ChunkId;
+use crate::model::region_list::{Epoch, FinalChanges, MemberState, RegionList, RegionVectors};
+use crate::model::vector::Dot;
+use crate::peers::query;
+use crate::ports::chunks::ChunkPage;
+use crate::ports::link::Connection;
+use crate::ports::store::Store;
+use crate::region::RaftHandles;
+use crate::storage::partition::{ReadError, commits_from};
+use crate::storage::{Database, NodeChunks};
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_node::PeerNode;
+use crate::topology::peer_regions::PeerRegions;
+use crate::wire::requests::{DepartureRequest, PeerRequest, decode_response, encode_response};
+
+/// Timeout for one query. Draining a partition can take as long as a leader election.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a progress query, which an operator is waiting for.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Size of encoded commits at which a page of unshipped writes ends. Small changes are about ten
+/// times as large in JSON.
+const EXPORT_PAGE_BYTES: usize = 256 * 1024;
+
+/// A range of changes that one incarnation of this region made in a partition and never shipped.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct UnshippedRange {
+    pub(crate) first: Dot,
+    pub(crate) last: Dot,
+    /// The commits of the range. Empty if they have been truncated from the log.
+    pub(crate) commits: Vec<EncodedCommit>,
+}
+
+/// Sends and serves [`DepartureRequest`]s.
+pub(crate) struct DepartureSurvey {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) database: Database,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    /// `None` in a single-node region.
+    pub(crate) raft: Option<RaftHandles>,
+    pub(crate) writer: Arc<Writer>,
+    pub(crate) chunk_replicator: Arc<ChunkReplicator>,
+    pub(crate) obstacles: Arc<Obstacles>,
+}
+
+impl DepartureSurvey {
+    /// Handles a request from `from`. Only nodes of this region may read chunk lists and logs.
+    pub(super) async fn handle(&self, from: &PeerNode, request: DepartureRequest) -> Bytes {
+        let is_local = from.region == self.identity.region;
+        match request {
+            DepartureRequest::Vectors(epoch) => encode_response(&self.drained_vectors(epoch).await),
+            DepartureRequest::Epoch(epoch) => encode_response(&self.check_epoch(epoch)),
+            DepartureRequest::Obstacle(region) => {
+                encode_response(&Ok::<_, RegionError>(self.obstacles.lock().get(&region)))
+            }
+            DepartureRequest::Chunks(after) if is_local => encode_response(&self.list_chunks(after).await),
+            DepartureRequest::Unshipped(partition, after) if is_local => {
+                encode_response(&self.read_unshipped(partition, after).await)
+            }
+            DepartureRequest::Chunks(_) | DepartureRequest::Unshipped(..) => {
+                let reason = format!("region {} is not allowed to inspect another region", from.region);
+                encode_response(&Err::<(), _>(RegionError::Invalid(reason)))
+            }
+        }
+    }
+
+    /// Returns the version vectors of a linked region. They include every change that the region
+    /// accepted under a list older than `epoch`.
+    pub(super) async fn vectors(&self, region: RegionId, epoch: Epoch) -> Result<RegionVectors, RegionError> {
+        if region == self.identity.region {
+            return self.drained_vectors(epoch).await;
+        }
+        let mut reason = "it is unreachable; start it, or evict it if it is permanently lost".to_owned();
+        for connection in self.peers.connections(&region) {
+            match call(
+                connection.as_ref(),
+                DepartureRequest::Vectors(epoch),
+                QUERY_TIMEOUT,
+            )
+            .await
+            {
+                Ok(vectors) => return Ok(vectors),
+                Err(error) => reason = error.to_string(),
+            }
+        }
+        Err(RegionError::unavailable(format!(
+            "{region} has not reported its changes: {reason}"
+        )))
+    }
+
+    async fn drained_vectors(&self, epoch: Epoch) -> Result<RegionVectors, RegionError> {
+        self.check_epoch(epoch)?;
+        let Some(raft) = &self.raft else {
+            self.writer.drain().await.map_err(RegionError::unavailable)?;
+            return Ok(self.partitions.vectors().into_iter().collect());
+        };
+        let nodes = self.other_nodes();
+        let confirmations = nodes.iter();
+        try_join_all(confirmations.map(|node| self.call_node::<()>(*node, DepartureRequest::Epoch(epoch))))
+            .await?;
+        let vectors = raft
+            .writes
+            .drained_vectors(self.partitions.ids().collect())
+            .await?;
+        // A node that became reachable in the meantime may lead a partition under an older list.
+        if self.other_nodes().iter().any(|node| !nodes.contains(node)) {
+            return Err(RegionError::unavailable("a node has just rejoined the region"));
+        }
+        Ok(vectors.into_iter().collect())
+    }
+
+    fn check_epoch(&self, epoch: Epoch) -> Result<(), RegionError> {
+        if self.peers.list().epoch() >= epoch {
+            return Ok(());
+        }
+        Err(RegionError::unavailable(format!(
+            "{} has not received epoch {epoch} of the region list yet",
+            self.identity.node
+        )))
+    }
+
+    /// Returns the reason why the departure of `region` has not finished, according to the nodes of
+    /// the region `driver`.
+    pub(super) async fn obstacle(&self, driver: RegionId, region: RegionId) -> Option<String> {
+        if let Some(obstacle) = self.obstacles.lock().get(&region) {
+            return Some(obstacle.clone());
+        }
+        let connections = match &self.raft {
+            Some(raft) if driver == self.identity.region => {
+                let nodes = self.other_nodes().into_iter();
+                nodes
+                    .filter_map(|node| raft.client.connection(node).ok())
+                    .collect()
+            }
+            _ => self.peers.connections(&driver),
+        };
+        if connections.is_empty() && driver != self.identity.region {
+            return Some(format!("{driver} is unreachable from this node"));
+        }
+        let queries = connections.iter().map(|connection| {
+            call::<Option<String>>(
+                connection.as_ref(),
+                DepartureRequest::Obstacle(region),
+                PROGRESS_TIMEOUT,
+            )
+        });
+        join_all(queries)
+            .await
+            .into_iter()
+            .find_map(|found| found.ok().flatten())
+    }
+
+    /// Returns the next page of the chunks that the reachable nodes of this region store. Every
+    /// uploaded chunk is on a majority of its partition's nodes, so a quorum misses none.
+    pub(super) async fn stored_chunks(&self, after: Option<ChunkId>) -> Result<ChunkPage, RegionError> {
+        let queries = self.other_nodes().into_iter();
+        let queries = queries.map(|node| self.call_node(node, DepartureRequest::Chunks(after)));
+        let mut pages: Vec<(Vec<ChunkId>, Option<ChunkId>)> = try_join_all(queries).await?;
+        pages.push(self.list_chunks(after).await?);
+        // The merged page ends where the first node's page ends.
+        let next = pages.iter().filter_map(|(_, next)| *next).min();
+        let ids = pages.into_iter().flat_map(|(ids, _)| ids);
+        let ids: BTreeSet<ChunkId> = ids.filter(|id| next.is_none_or(|next| *id <= next)).collect();
+        let is_truncated = ids.len() > limits::CHUNK_PAGE_MAX;
+        let ids: Vec<ChunkId> = ids.into_iter().take(limits::CHUNK_PAGE_MAX).collect();
+        let next = if is_truncated { ids.last().copied() } else { next };
+        Ok(ChunkPage { ids, next })
+    }
+
+    async fn list_chunks(
+        &self,
+        after: Option<ChunkId>,
+    ) -> Result<(Vec<ChunkId>, Option<ChunkId>), RegionError> {
+        let page = self.chunks.stored().list(after).await;
+        let page = page.map_err(|error| RegionError::unavailable(error.to_string()))?;
+        Ok((page.ids, page.next))
+    }
+
+    /// Reduces `chunks` to the chunks that are in use in this region and missing in another voter.
+    /// Returns such a voter and the number of chunks that it is missing, if any remain.
+    pub(super) async fn retain_unshipped(
+        &self,
+        list: &RegionList,
+        chunks: &mut Vec<ChunkId>,
+    ) -> Result<Option<(RegionId, usize)>, RegionError> {
+        if chunks.is_empty() {
+            return Ok(None);
+        }
+        let in_use = self.chunk_replicator.in_use_in_region(chunks).await?;
+        let (mut unshipped, mut behind) = (BTreeSet::new(), None);
+        for region in list.voters().filter(|region| *region != self.identity.region) {
+            let mut missing: Vec<ChunkId> = in_use.iter().copied().collect();
+            for connection in self.peers.connections(&region) {
+                if missing.is_empty() {
+                    break;
+                }
+                let source = ChunkSource::Link(connection);
+                let present = self.chunk_replicator.probe_chunks(&source, &missing).await;
+                // A node that does not respond counts as having none of the chunks.
+                let mut present = present.unwrap_or_default().into_iter();
+                missing.retain(|_| present.next() != Some(true));
+            }
+            if !missing.is_empty() {
+                behind = Some((region, missing.len()));
+            }
+            unshipped.extend(missing);
+        }
+        *chunks = unshipped.into_iter().collect();
+        Ok(behind)
+    }
+
+    /// Returns the first range of unshipped changes in `partition` that follows `after`, from the
+    /// node that has the most of it. Also returns the nodes of this region that did not respond.
+    ///
+    /// # Errors
+    /// Fails unless this node has learned that its region was removed.
+    pub(crate) async fn unshipped(
+        &self,
+        partition: PartitionId,
+        after: Option<Dot>,
+    ) -> Result<(Option<UnshippedRange>, Vec<NodeId>), RegionError> {
+        let mut ranges: Vec<_> = self.read_unshipped(partition, after).await?.into_iter().collect();
+        let mut nodes = self
+            .raft
+            .as_ref()
+            .map_or_else(Vec::new, |raft| raft.router.region_nodes());
+        nodes.retain(|node| *node != self.identity.node);
+        let queries = nodes.iter().map(|node| {
+            self.call_node::<Option<UnshippedRange>>(*node, DepartureRequest::Unshipped(partition, after))
+        });
+        let mut unreachable = Vec::new();
+        for (node, response) in nodes.iter().zip(join_all(queries).await) {
+            match response {
+                Ok(range) => ranges.extend(range),
+                Err(_) => unreachable.push(*node),
+            }
+        }
+        // Among truncated logs, the shortest gap leads to the earliest commit that still exists.
+        let best = ranges
+            .into_iter()
+            .min_by_key(|range| match range.commits.is_empty() {
+                false => (range.first, false, u64::MAX - range.last.seq),
+                true => (range.first, true, range.last.seq),
+            });
+        Ok((best, unreachable))
+    }
+
+    /// Reads a chunk from any node of this region, which must have been removed.
+    pub(crate) async fn read_chunk(&self, id: ChunkId) -> Result<Bytes, RegionError> {
+        self.final_changes()?;
+        if let Some(bytes) = self.chunk_replicator.local_chunks.read_local_chunk(id).await {
+            return Ok(bytes);
+        }
+        for node in self.other_nodes() {
+            let found = self
+                .chunk_replicator
+                .get_chunks(&ChunkSource::Node(node), &[id])
+                .await;
+            if let Some(chunk) = found.into_iter().flatten().flatten().next() {
+                return Ok(chunk.bytes().clone());
+            }
+        }
+        Err(RegionError::NotFound(format!(
+            "no reachable node of this region has chunk {id}"
+        )))
+    }
+
+    /// Returns this region's final changes.
+    ///
+    /// # Errors
+    /// Fails unless this node has learned that its region was removed.
+    fn final_changes(&self) -> Result<FinalChanges, RegionError> {
+        let region = self.identity.region;
+        let entry = self.peers.list().entry(&region);
+        let removed = entry.filter(|entry| entry.state == MemberState::Removed);
+        removed
+            .and_then(|entry| entry.final_changes.clone())
+            .ok_or_else(|| {
+                RegionError::Conflict(format!(
+                    "{} has not learned that region {region} was removed: wait until the eviction has \
+                 finished and the node has reached another region (see `atoll region list`)",
+                    self.identity.node
+                ))
+            })
+    }
+
+    async fn read_unshipped(
+        &self,
+        partition: PartitionId,
+        after: Option<Dot>,
+    ) -> Result<Option<UnshippedRange>, RegionError> {
+        let (changes, region) = (self.final_changes()?, self.identity.region);
+        if partition.0 >= self.identity.partitions.get() {
+            return Err(RegionError::Invalid(format!(
+                "partition {partition} does not exist"
+            )));
+        }
+        let vector = self.partitions.read(partition, |view| view.vector.clone());
+        let Some(first) = changes.first_beyond(region, partition, &vector, after) else {
+            return Ok(None);
+        };
+        let last = Dot {
+            seq: vector.get(&first.replica),
+            ..first
+        };
+        let read = move |store: &dyn Store| read_range(store, partition, first, last);
+        let range = self.database.run(read).await;
+        let range = range.map_err(|_| RegionError::unavailable("the node is shutting down"))?;
+        Ok(Some(range?))
+    }
+
+    fn other_nodes(&self) -> Vec<NodeId> {
+        let raft = self.raft.as_ref();
+        raft.map_or_else(Vec::new, |raft| raft.router.reachable_peers())
+    }
+
+    async fn call_node<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: DepartureRequest,
+    ) -> Result<T, RegionError> {
+        let raft = self.raft.as_ref().ok_or_else(RegionError::unexpected)?;
+        let connection = raft.client.connection(node);
+        let connection = connection.map_err(|error| RegionError::unavailable(error.reason))?;
+        call(connection.as_ref(), request, QUERY_TIMEOUT).await
+    }
+}
+
+async fn call<T: DeserializeOwned>(
+    connection: &dyn Connection,
+    request: DepartureRequest,
+    timeout: Duration,
+) -> Result<T, RegionError> {
+    let response = query::send_request(connection, PeerRequest::Departure(request).encode(), timeout).await;
+    let response = response.map_err(|error| RegionError::unavailable(error.reason))?;
+    decode_response::<Result<T, RegionError>>(&response)?
+}
+
+/// Reads one batch of consecutive commits that starts at `first` and ends at `last` or earlier. If
+/// `first` is no longer in the log, returns the range of the truncated changes instead.
+fn read_range(
+    store: &dyn Store,
+    partition: PartitionId,
+    first: Dot,
+    last: Dot,
+) -> Result<UnshippedRange, ReadError> {
+    let (mut encoded, mut bytes, mut last, mut next) = (Vec::new(), 0, last, first.seq);
+    commits_from(store, partition, first, |entry| {
+        if entry.header.first_seq != next {
+            if encoded.is_empty() {
+                last.seq = entry.header.first_seq - 1;
+            }
+            return ControlFlow::Break(());
+        }
+        (last, next) = (entry.header.last(), entry.header.last().seq + 1);
+        bytes += entry.commit.len();
+        encoded.push(entry.commit);
+        match bytes < EXPORT_PAGE_BYTES {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        }
+    })?;
+    let commits = encoded.into_iter().map(EncodedCommit::try_from);
+    let commits = commits.collect::<Result<_, _>>()?;
+    Ok(UnshippedRange { first, last, commits })
+}

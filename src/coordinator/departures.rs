@@ -1,0 +1,449 @@
+//! Decommissions and evicts regions (decision 0066).
+//!
+//! An operator's command only changes the region's state in the region list. A worker on the leader
+//! of the system partition derives the remaining steps from that state, so it resumes after any
+//! crash. The leaving region drives a decommission until nothing is left to lose, and then evicts
+//! itself. The successor drives an eviction.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::coordinator::departure_survey::DepartureSurvey;
+use crate::coordinator::execution::POLL_INTERVAL;
+use crate::coordinator::executor::Executor;
+use crate::coordinator::handovers::Handovers;
+use crate::coordinator::membership::Membership;
+use crate::model::errors::RegionError;
+use crate::model::ids::{Namespace, RegionId};
+use crate::model::object::ChunkId;
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::region_list::{
+    Epoch, FinalChanges, MemberState, RegionList, RegionListError, RegionVectors,
+};
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
+
+/// Interval between checks for unfinished departures. A change of the region list wakes the worker
+/// earlier.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before a step that is waiting for other regions is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Timeout for one attempt to commit a step to the region list.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of concurrent handovers. Each waits for a round trip to every region.
+const HANDOVERS_MAX: usize = 8;
+
+/// The state of a region as it affects its departure.
+#[derive(Debug)]
+pub(crate) struct DepartureView {
+    pub(crate) state: MemberState,
+    pub(crate) successor: RegionId,
+    /// Namespaces whose home region, or unfinished handover, depends on the region.
+    pub(crate) homes: Vec<Namespace>,
+    /// Time since this node last received a message from the region. `None` if it has received
+    /// none since it started, or has no link to the region.
+    pub(crate) last_contact_ms: Option<u64>,
+    /// Number of changes that the region has reported and this node has not applied.
+    pub(crate) behind_changes: u64,
+    /// Explains the step that the departure is waiting for.
+    pub(crate) waiting_for: Option<String>,
+}
+
+/// Starts departures and reports their progress.
+pub(crate) struct Departures {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) handovers: Arc<Handovers>,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) departure_survey: Arc<DepartureSurvey>,
+}
+
+/// For each departure that this node drives, the reason why its current step has not finished.
+pub(crate) type Obstacles = Mutex<BTreeMap<RegionId, String>>;
+
+impl Departures {
+    /// Starts to decommission `region`, unless that has already happened.
+    pub(crate) async fn decommission(
+        &self,
+        region: RegionId,
+        successor: Option<RegionId>,
+        deadline: Instant,
+    ) -> Result<(), RegionError> {
+        if self.peers.list().state(&region) == Some(MemberState::Leaving) {
+            return Ok(());
+        }
+        let transition =
+            |list: &RegionList| list.decommission(region, self.successor(list, region, successor));
+        transition(self.peers.list())?;
+        if !self.membership.is_reachable(&region) {
+            return Err(RegionError::unavailable(format!(
+                "region {region} is unreachable, so it cannot ship its data and nothing was changed: \
+                 start it, or use `atoll region evict {region}` if it is permanently lost"
+            )));
+        }
+        self.membership.change(deadline, transition).await.map(drop)
+    }
+
+    /// Returns a leaving region to service. Homes that it has handed over stay where they are.
+    pub(crate) async fn cancel(&self, region: RegionId, deadline: Instant) -> Result<(), RegionError> {
+        let transition = |list: &RegionList| list.cancel_decommission(region);
+        self.membership.change(deadline, transition).await.map(drop)
+    }
+
+    /// Checks that `region` can be evicted from this region, and changes nothing.
+    pub(crate) async fn check_eviction(
+        &self,
+        region: RegionId,
+        successor: Option<RegionId>,
+        is_forced: bool,
+    ) -> Result<(), RegionError> {
+        let (list, local) = (self.peers.list(), self.identity.region);
+        if list.state(&region) == Some(MemberState::Evicting) {
+            return Ok(());
+        }
+        list.evict(region, self.successor(list, region, successor))?;
+        if region == local {
+            return Err(RegionError::Conflict(format!(
+                "this node belongs to region {region}, which cannot evict itself: send the request \
+                 to a region that remains, or use `atoll region decommission {region}`"
+            )));
+        }
+        if is_forced {
+            return Ok(());
+        }
+        // A region that has just failed counts as reachable until it has missed several heartbeats.
+        let detected_at = Instant::now() + Duration::from_millis(self.peers.timeout_ms()) + RETRY_DELAY;
+        while list.is_voter(&region) && self.membership.is_reachable(&region) {
+            if Instant::now() >= detected_at {
+                return Err(RegionError::Conflict(format!(
+                    "region {region} is reachable, and evicting it could lose its latest writes: \
+                     use `atoll region decommission {region}`, or --force to evict it anyway"
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        let is_available = |voter: &RegionId| self.membership.is_reachable(voter);
+        let (available, voters) = (list.voters().filter(is_available).count(), list.voters().count());
+        if available < list.majority() {
+            return Err(RegionError::Conflict(format!(
+                "only {available} of {voters} regions are reachable, which is not a majority: make \
+                 sure that the other regions are shut down, then evict {region} with --force"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Fences `region` and starts its eviction, unless that has already happened.
+    pub(crate) async fn evict(
+        &self,
+        region: RegionId,
+        successor: Option<RegionId>,
+        is_forced: bool,
+        timeout: Duration,
+    ) -> Result<(), RegionError> {
+        self.check_eviction(region, successor, is_forced).await?;
+        if self.peers.list().state(&region) == Some(MemberState::Evicting) {
+            return Ok(());
+        }
+        let deadline = Instant::now() + timeout;
+        let transition = |list: &RegionList| list.evict(region, self.successor(list, region, successor));
+        match is_forced {
+            true => self.membership.force_change(deadline, transition).await.map(drop),
+            false => self.membership.change(deadline, transition).await.map(drop),
+        }
+    }
+
+    /// Lets a removed region join again as a learner. Only nodes without data can take part.
+    pub(crate) async fn readmit(&self, region: RegionId, deadline: Instant) -> Result<(), RegionError> {
+        let entry = self.peers.list().entry(&region);
+        if entry.is_some_and(|entry| entry.state == MemberState::Joining && entry.final_changes.is_some()) {
+            return Ok(());
+        }
+        let transition = |list: &RegionList| {
+            let entry = list.entry(&region).ok_or(RegionListError::Unknown(region))?;
+            list.readmit(region, entry.nodes.clone())
+        };
+        self.membership.change(deadline, transition).await.map(drop)
+    }
+
+    /// Returns the state of `region`, including the progress of its departure.
+    pub(crate) async fn view(&self, region: RegionId) -> Result<DepartureView, RegionError> {
+        let (list, local) = (self.peers.list(), self.identity.region);
+        let state = list.state(&region).ok_or(RegionListError::Unknown(region))?;
+        let successor = match state {
+            MemberState::Joining | MemberState::Active => list.choose_successor(region, local),
+            _ => list.successor(region),
+        };
+        // The catalog of a fenced node is no longer updated.
+        let homes = match list.is_fenced(&local) {
+            true => Vec::new(),
+            false => self.handovers.dependents(region),
+        };
+        let waiting_for = match state {
+            _ if list.is_fenced(&local) => None,
+            MemberState::Leaving => self.departure_survey.obstacle(region, region).await,
+            MemberState::Evicting => self.departure_survey.obstacle(successor, region).await,
+            MemberState::Removed if !homes.is_empty() => {
+                self.departure_survey.obstacle(successor, region).await
+            }
+            _ => None,
+        };
+        let (peer, now) = (self.peers.region(&region), self.clock.tick());
+        let links = peer.into_iter().flat_map(|peer| peer.links());
+        let last_contact = links.filter_map(|link| link.last_seen_at()).max();
+        let lag = peer.map(|peer| peer.view(local, &self.partitions, now, self.peers.timeout_ms()));
+        Ok(DepartureView {
+            state,
+            successor,
+            homes,
+            last_contact_ms: last_contact.map(|at| now.millis_since(at)),
+            behind_changes: lag.map_or(0, |lag| lag.behind_changes),
+            waiting_for,
+        })
+    }
+
+    fn successor(&self, list: &RegionList, region: RegionId, requested: Option<RegionId>) -> RegionId {
+        requested.unwrap_or_else(|| list.choose_successor(region, self.identity.region))
+    }
+
+    /// Starts the worker that completes departures.
+    pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
+        supervisor.spawn_worker(
+            Spec::new("departures"),
+            Schedule::every(IDLE_INTERVAL),
+            move || DepartureWorker {
+                changes: self.peers.subscribe(),
+                departures: Arc::clone(&self),
+                chunks: ChunkScan::default(),
+                sealed: None,
+            },
+        );
+    }
+
+    /// Commits a step that was prepared under `list`. A later list invalidates the preparation,
+    /// because the set of remaining regions may have changed.
+    async fn commit(&self, list: &RegionList, next: RegionList) -> Result<(), RegionError> {
+        let transition = |current: &RegionList| match current.epoch() == list.epoch() {
+            true => Ok(next.clone()),
+            false => Err(RegionListError::Superseded),
+        };
+        let deadline = Instant::now() + COMMIT_TIMEOUT;
+        self.membership.change(deadline, transition).await.map(drop)
+    }
+
+    /// Returns the version vectors of all linked regions, read after each has adopted `list`.
+    async fn survey(&self, list: &RegionList) -> Result<Vec<(RegionId, RegionVectors)>, RegionError> {
+        let surveys = list.linked().map(|region| async move {
+            let vectors = self.departure_survey.vectors(region, list.epoch()).await?;
+            Ok::<_, RegionError>((region, vectors))
+        });
+        try_join_all(surveys).await
+    }
+
+    /// Removes a fenced region once all linked regions have applied the same changes from it.
+    /// Regions that are behind fetch those changes from the others through gap repair.
+    async fn remove(&self, list: &RegionList, region: RegionId) -> Result<(), RegionError> {
+        let reports = self.survey(list).await?;
+        let changes = FinalChanges::of(region, reports.iter().map(|(_, vectors)| vectors));
+        check_applied(&reports, region, &changes)?;
+        self.commit(list, list.remove(region, &changes)?).await
+    }
+
+    /// Moves this region's homes to its successor.
+    async fn hand_over(&self, list: &RegionList, activity: &Activity) -> Result<(), RegionError> {
+        let local = self.identity.region;
+        let (homes, successor) = (self.handovers.dependents(local), list.successor(local));
+        let (mut done, mut result) = (0, Ok(()));
+        for batch in homes.chunks(HANDOVERS_MAX) {
+            activity.set_progress(done, Some(homes.len() as u64));
+            let moves = batch.iter().map(|namespace| {
+                self.handovers
+                    .hand_over(namespace, successor, self.executor.as_ref())
+            });
+            for (namespace, moved) in batch.iter().zip(join_all(moves).await) {
+                done += 1;
+                if let Err(error) = moved {
+                    let reason = format!("the home of {namespace} has not moved to {successor}: {error}");
+                    result = Err(RegionError::unavailable(reason));
+                }
+            }
+        }
+        result
+    }
+
+    /// Repairs the home region settings that depend on a removed region. A new home waits for all
+    /// writes that any remaining region has, which include those of every earlier home.
+    async fn repair_homes(&self, list: &RegionList) -> Result<(), RegionError> {
+        let orphans = self.handovers.orphans(list);
+        if orphans.is_empty() {
+            return Ok(());
+        }
+        let mut needs = RegionVectors::new();
+        for (partition, vector) in self
+            .survey(list)
+            .await?
+            .into_iter()
+            .flat_map(|(_, vectors)| vectors)
+        {
+            needs.entry(partition).or_default().merge(&vector);
+        }
+        for orphan in orphans {
+            self.handovers
+                .adopt(orphan, &needs, self.executor.as_ref())
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+/// Checks that every region in `reports` has applied `changes`, which originated in `origin`.
+fn check_applied(
+    reports: &[(RegionId, RegionVectors)],
+    origin: RegionId,
+    changes: &FinalChanges,
+) -> Result<(), RegionError> {
+    for (region, vectors) in reports {
+        let missing = changes.count_beyond(&FinalChanges::of(origin, [vectors]));
+        if missing > 0 {
+            let reason = format!("{region} has yet to apply {missing} changes from {origin}");
+            return Err(RegionError::unavailable(reason));
+        }
+    }
+    Ok(())
+}
+
+/// Position of the check that other regions have this region's chunks.
+#[derive(Default)]
+struct ChunkScan {
+    /// Epoch in which the scan started.
+    epoch: Option<Epoch>,
+    /// Exclusive cursor of the next page.
+    after: Option<ChunkId>,
+    /// Chunks of the current page that another region is missing. Chunks that arrive later are not
+    /// added, so writes in other regions cannot prolong the wait.
+    pending: Vec<ChunkId>,
+    is_last_page: bool,
+    checked: u64,
+}
+
+struct DepartureWorker {
+    departures: Arc<Departures>,
+    changes: watch::Receiver<Epoch>,
+    chunks: ChunkScan,
+    /// The changes that this region had made when it was sealed, with the epoch of that list. Votes
+    /// that it casts later must not prolong the wait for other regions.
+    sealed: Option<(Epoch, FinalChanges)>,
+}
+
+impl Worker for DepartureWorker {
+    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        let departures = Arc::clone(&self.departures);
+        let (list, local) = (departures.peers.list(), departures.identity.region);
+        let mut results = Vec::new();
+        if list.is_voter(&local) && departures.groups.leads(SYSTEM_PARTITION) {
+            for entry in list.changing() {
+                let result = match entry.state {
+                    MemberState::Leaving if entry.id == local => Box::pin(self.leave(list, activity)).await,
+                    MemberState::Evicting if list.successor(entry.id) == local => {
+                        Box::pin(departures.remove(list, entry.id)).await
+                    }
+                    _ => continue,
+                };
+                results.push((entry.id, result));
+            }
+            if list.has_departed()
+                && let Err(error) = Box::pin(departures.repair_homes(list)).await
+            {
+                let removed = list
+                    .entries()
+                    .iter()
+                    .filter(|entry| entry.state == MemberState::Removed);
+                results.extend(removed.map(|entry| (entry.id, Err(error.clone()))));
+            }
+        }
+        // Waiting for another region is not a failure of the worker.
+        let obstacles = results.into_iter();
+        let obstacles = obstacles.filter_map(|(region, result)| Some((region, result.err()?.to_string())));
+        let obstacles: BTreeMap<_, _> = obstacles.collect();
+        let next = match obstacles.is_empty() {
+            true => Next::Scheduled,
+            false => Next::After(RETRY_DELAY),
+        };
+        *departures.departure_survey.obstacles.lock() = obstacles;
+        Ok(next)
+    }
+
+    async fn notified(&mut self) {
+        if self.changes.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+impl DepartureWorker {
+    /// Advances the decommission of this region.
+    async fn leave(&mut self, list: &RegionList, activity: &Activity) -> Result<(), RegionError> {
+        let departures = Arc::clone(&self.departures);
+        let local = departures.identity.region;
+        // After the survey, no node of this region accepts client writes, so no new chunks can
+        // originate here. The survey also fails before any home moves to an unreachable region.
+        let reports = departures.survey(list).await?;
+        if list.is_sealed(&local) {
+            self.sealed.take_if(|(epoch, _)| *epoch != list.epoch());
+            let changes = || FinalChanges::of(local, reports.iter().map(|(_, vectors)| vectors));
+            let (_, changes) = self.sealed.get_or_insert_with(|| (list.epoch(), changes()));
+            check_applied(&reports, local, changes)?;
+            return departures
+                .commit(list, list.evict(local, list.successor(local))?)
+                .await;
+        }
+        departures.hand_over(list, activity).await?;
+        self.wait_for_chunks(list, activity).await?;
+        departures.commit(list, list.seal(local)?).await
+    }
+
+    /// Checks that every other voter has the chunks that are in use in this region.
+    async fn wait_for_chunks(&mut self, list: &RegionList, activity: &Activity) -> Result<(), RegionError> {
+        let (survey, scan) = (&self.departures.departure_survey, &mut self.chunks);
+        if scan.epoch != Some(list.epoch()) {
+            *scan = ChunkScan {
+                epoch: Some(list.epoch()),
+                ..ChunkScan::default()
+            };
+        }
+        loop {
+            activity.set_progress(scan.checked, None);
+            if let Some((region, missing)) = survey.retain_unshipped(list, &mut scan.pending).await? {
+                return Err(RegionError::unavailable(format!(
+                    "{region} has yet to fetch at least {missing} object chunks ({} checked)",
+                    scan.checked
+                )));
+            }
+            if scan.is_last_page {
+                return Ok(());
+            }
+            let page = survey.stored_chunks(scan.after).await?;
+            scan.checked += page.ids.len() as u64;
+            (scan.after, scan.is_last_page, scan.pending) = (page.next, page.next.is_none(), page.ids);
+            let progress = format!(
+                "checking that other regions have all object chunks ({} checked)",
+                scan.checked
+            );
+            survey.obstacles.lock().insert(survey.identity.region, progress);
+        }
+    }
+}

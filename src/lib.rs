@@ -8,6 +8,7 @@
 //! cli
 //! node
 //! api
+//! erasure
 //! objects
 //! coordinator
 //! maintenance
@@ -48,6 +49,8 @@ pub mod catalog;
 pub mod cli;
 #[cfg(feature = "node")]
 pub mod coordinator;
+#[cfg(feature = "node")]
+pub mod erasure;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -80,6 +80,10 @@ impl ChunkStore for SimChunks {
         self.memory.compact().await
     }
 
+    async fn shred(&self) -> Result<(), ChunkError> {
+        self.memory.shred().await
+    }
+
     async fn verify_some(&self, after: Option<ChunkId>, bytes_max: u64) -> Result<ChunkPage, ChunkError> {
         self.memory.verify_some(after, bytes_max).await
     }

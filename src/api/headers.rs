@@ -19,10 +19,10 @@ pub(crate) static ATOLL_STALENESS_MS: HeaderName = HeaderName::from_static("atol
 pub(crate) static IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// The versions of a register that the client has seen.
 pub(crate) static ATOLL_CONTEXT: HeaderName = HeaderName::from_static("atoll-context");
+/// The time at which the value that was read expires (RFC 3339).
+pub(crate) static ATOLL_EXPIRES_AT: HeaderName = HeaderName::from_static("atoll-expires-at");
 /// The version that was written or read.
 pub(crate) static ATOLL_VERSION: HeaderName = HeaderName::from_static("atoll-version");
-/// The time at which the value that was read expires.
-pub(crate) static ATOLL_EXPIRES_AT: HeaderName = HeaderName::from_static("atoll-expires-at");
 /// The node that leads the requested partition in the responding region.
 pub(crate) static ATOLL_LEADER: HeaderName = HeaderName::from_static("atoll-leader");
 /// The trace that a request is part of (W3C Trace Context).

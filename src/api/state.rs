@@ -22,6 +22,7 @@ use crate::coordinator::region_admin::RegionAdmin;
 use crate::coordinator::regions::Regions;
 use crate::coordinator::replication_admin::ReplicationAdmin;
 use crate::coordinator::sessions::Sessions;
+use crate::erasure::Erasures;
 use crate::health::status::StatusReporter;
 use crate::model::ids::RegionId;
 use crate::objects::MissingObjects;
@@ -94,6 +95,7 @@ pub(crate) struct ClusterApi {
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) missing_objects: MissingObjects,
     pub(crate) region_admin: Arc<RegionAdmin>,
+    pub(crate) erasures: Arc<Erasures>,
     pub(crate) node_admin: Arc<NodeAdmin>,
     pub(crate) replication_admin: Arc<ReplicationAdmin>,
 }

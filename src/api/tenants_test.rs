@@ -208,6 +208,38 @@ async fn tenant_admin_reads_only_the_tenants_conflicts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn tenant_admin_erases_and_sees_only_the_tenants_data() {
+    let (node, [acme, other]) = two_tenants().await;
+    for key in [&acme, &other] {
+        node.send(key, PUT).await.expect(204);
+    }
+    let erase = |namespace: &str| format!("POST /v1/cluster/erasures?namespace={namespace}&all=true");
+    for namespace in ["other/", "other/shop", "_iam"] {
+        node.send(&acme, &erase(namespace))
+            .await
+            .problem(400, "invalid_request");
+    }
+    let started = node.send(&acme, &erase("/")).await.expect(202).json();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    node.send(&acme, GET).await.expect(404);
+    node.send(&other, GET).await.expect(200);
+
+    let status = format!("GET /v1/cluster/erasures/{}", started["id"].as_str().unwrap());
+    let pending = node.send(&acme, &status).await.expect(200).json();
+    assert_eq!(pending["regions"][0]["waiting_for"], json!([]), "{pending}");
+    node.send(&other, &status).await.problem(404, "not_found");
+    let listed = node.send(&other, "GET /v1/cluster/erasures?limit=1").await.json();
+    assert_eq!(listed, json!({"erasures": [], "next": null}));
+
+    for _ in 1..limits::TENANT_ERASURES_PENDING_MAX {
+        node.send(&acme, &erase("shop")).await.expect(202);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    node.send(&acme, &erase("shop")).await.problem(409, "conflict");
+    node.send(&other, &erase("shop")).await.expect(202);
+}
+
+#[tokio::test(start_paused = true)]
 async fn tenant_quota_is_read_only_for_the_tenant_admin() {
     let (node, [acme, other]) = two_tenants().await;
     let (quota, larger_quota) = (r#"{"quota_records": 2}"#, r#"{"quota_records": 100}"#);

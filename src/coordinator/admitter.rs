@@ -44,7 +44,7 @@ impl Admitter {
     }
 
     /// Admits a request regardless of load. Fails only if this node was removed from its region.
-    pub(super) fn admit_unlimited(&self) -> Result<Admission, RegionError> {
+    pub(crate) fn admit_unlimited(&self) -> Result<Admission, RegionError> {
         Admissions::default().admit(0, self.groups.expelled())
     }
 }

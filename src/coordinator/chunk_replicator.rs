@@ -230,6 +230,28 @@ impl ChunkReplicator {
         Ok(in_use)
     }
 
+    /// Returns the chunks among `ids` that no row on a reachable node of the region references.
+    pub(crate) async fn unreferenced_in_region(
+        &self,
+        mut ids: Vec<ChunkId>,
+    ) -> Result<Vec<ChunkId>, RegionError> {
+        let local: BTreeSet<ChunkId> = self
+            .local_chunks
+            .referenced(ids.clone())
+            .await?
+            .into_iter()
+            .collect();
+        ids.retain(|id| !local.contains(id));
+        let raft = self.raft.as_ref().filter(|_| !ids.is_empty());
+        for node in raft.map_or_else(Vec::new, |raft| raft.router.reachable_peers()) {
+            let request = PeerRequest::Chunks(ChunkRequest::Referenced(ids.clone())).encode();
+            let remote: BTreeSet<ChunkId> =
+                self.send_chunk_request(&ChunkSource::Node(node), request).await?;
+            ids.retain(|id| !remote.contains(id));
+        }
+        Ok(ids)
+    }
+
     /// Queries the other reachable nodes of the region for the chunks that they need, and returns
     /// the union of the responses. A node that fails to respond is assumed to need all of `ids`.
     async fn claimed_by_others(

@@ -1,4 +1,4 @@
-//! The `_iam` namespace, which stores access keys and audit log heads.
+//! The `_iam` namespace, which stores access keys, audit log heads and erasures.
 
 use std::sync::Arc;
 
@@ -63,6 +63,20 @@ impl IamRecords {
             ))),
             Err(rejection) => Err(RegionError::Internal(rejection.to_string())),
         }
+    }
+
+    /// Applies writes to `_iam` records atomically.
+    pub(crate) async fn write_all(&self, writes: Vec<WriteRequest>) -> Result<(), RegionError> {
+        let transaction = Transaction {
+            writes,
+            idempotency: None,
+            bucket: None,
+        };
+        let QueryResult::Written(written) = self.execute(Action::Write(transaction)).await? else {
+            return Err(RegionError::unexpected());
+        };
+        let outcome = written.outcome.map(drop);
+        outcome.map_err(|rejected| RegionError::Conflict(rejected.to_string()))
     }
 
     /// Executes an action on the `_iam` namespace, bypassing admission limits. Admins must be able

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -29,6 +30,9 @@ use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::requests::{ChunkRequest, encode_response};
+
+/// Maximum wait for another region's writes. A healthy link needs a few heartbeats.
+const REMOTE_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Stores, reads and serves this node's chunks.
 pub(crate) struct LocalChunks {
@@ -67,6 +71,36 @@ impl LocalChunks {
                 .map_err(|error| unavailable(&error))?,
         );
         Ok(in_use)
+    }
+
+    /// Returns the chunks among `ids` that rows on this node reference.
+    pub(super) async fn referenced(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RegionError> {
+        self.chunks
+            .referenced(ids)
+            .await
+            .map_err(|error| unavailable(&error))
+    }
+
+    /// Waits until this node's partitions have applied every write that another region committed
+    /// before the call.
+    pub(crate) async fn wait_for_remote_writes(&self) -> Result<(), RegionError> {
+        let now = Some(self.clock.tick());
+        let regions: Vec<_> = self.peers.iter().map(|peer| peer.region()).collect();
+        for region in regions {
+            for partition in self.partitions.ids() {
+                let applied = self.partitions.wait_until(partition, |view| {
+                    view.is_elsewhere || view.coverage.as_of(region) >= now
+                });
+                tokio::time::timeout(REMOTE_WRITES_TIMEOUT, applied)
+                    .await
+                    .map_err(|_| {
+                        RegionError::unavailable(format!(
+                            "the latest writes of region {region} have not arrived"
+                        ))
+                    })?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the chunks of writes whose outcome is unknown and that may still commit. Also stops
@@ -156,6 +190,7 @@ impl LocalChunks {
             }
             ChunkRequest::Has(ids) => encode_response(&self.has_chunks(&ids).await),
             ChunkRequest::InUse(ids) => encode_response(&self.in_use_locally(ids).await),
+            ChunkRequest::Referenced(ids) => encode_response(&self.referenced(ids).await),
             ChunkRequest::Put(..) if from.region != self.identity.region => {
                 let reason = format!(
                     "region {} is not allowed to store object chunks in another region: nothing \

@@ -98,6 +98,11 @@ impl Replicas {
         })
     }
 
+    /// Returns whether any partition of this region still needs a resync.
+    pub(crate) fn is_resyncing(&self) -> bool {
+        self.pending_resync(PartitionScope::All).is_some()
+    }
+
     /// Returns the partitions in `scope` whose local replica has stopped.
     pub(super) fn stopped_replicas(&self, scope: PartitionScope) -> PartitionSet {
         let table = &self.partitions;
@@ -124,7 +129,7 @@ impl Replicas {
     ///
     /// # Errors
     /// Fails immediately if too few nodes of the region are reachable.
-    pub(super) async fn catch_up_with_region(&self, scope: PartitionScope) -> Result<(), RegionError> {
+    pub(crate) async fn catch_up_with_region(&self, scope: PartitionScope) -> Result<(), RegionError> {
         let Some(read_index) = &self.read_index else {
             return Ok(());
         };

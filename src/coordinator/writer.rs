@@ -7,6 +7,7 @@ use tokio::time::timeout_at;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::Execution;
 use crate::coordinator::replicas::Replicas;
+use crate::model::erasure::Vectors;
 use crate::model::errors::RegionError;
 use crate::model::ids::Namespace;
 use crate::model::partition_set::PartitionScope;
@@ -82,6 +83,26 @@ impl Writer {
             .drained_vectors(self.partitions.ids().collect())
             .await?;
         self.replicas.catch_up_with_region(PartitionScope::All).await
+    }
+
+    /// Returns version vectors that cover every write that this region has acknowledged.
+    pub(crate) async fn settled_vectors(&self) -> Result<Vectors, RegionError> {
+        if self.replicas.is_resyncing() {
+            let reason = "this region is resyncing, so nothing was changed: use another region";
+            return Err(RegionError::unavailable(reason));
+        }
+        let vectors = match &self.leader_writes {
+            Some(leader_writes) => {
+                leader_writes
+                    .drained_vectors(self.partitions.ids().collect())
+                    .await?
+            }
+            None => {
+                self.drain().await.map_err(RegionError::unavailable)?;
+                self.partitions.vectors()
+            }
+        };
+        Ok(vectors.into_iter().collect())
     }
 
     /// Waits for all pending writes to finish, including writes whose clients have disconnected.

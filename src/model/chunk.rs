@@ -86,6 +86,14 @@ impl ChunkId {
         Self { scope, hash: [0; 32] }
     }
 
+    /// Returns the highest possible address for a chunk of `owner`.
+    #[must_use]
+    pub fn upper_bound(owner: ChunkOwner) -> Self {
+        let (guest, hash) = ([u8::MAX; 4], [u8::MAX; 32]);
+        let scope = ChunkScope { owner, guest };
+        Self { scope, hash }
+    }
+
     #[must_use]
     pub fn scope(&self) -> ChunkScope {
         self.scope

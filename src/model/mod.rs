@@ -9,6 +9,7 @@ pub mod coverage;
 pub mod decider;
 pub mod digest;
 pub mod entry;
+pub mod erasure;
 pub mod errors;
 pub mod generations;
 pub mod health;

@@ -19,6 +19,7 @@ use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
 use crate::node::wiring;
 use crate::node::wiring::coordinator::{Coordinator, CoordinatorParts};
+use crate::node::wiring::erasure::ErasureParts;
 use crate::node::wiring::handles::{HandleParts, Handles};
 use crate::node::wiring::metrics::MetricsHook;
 use crate::partition::PartitionHandle;
@@ -62,6 +63,7 @@ struct Subtrees {
     health: Supervisor,
     maintenance: Supervisor,
     objects: Supervisor,
+    erasure: Supervisor,
     /// Keeps the tree running if the caller retains no reference to the root.
     _root: Arc<Supervisor>,
 }
@@ -75,6 +77,7 @@ impl Subtrees {
             health: root.subtree("health"),
             maintenance: root.subtree("maintenance"),
             objects: root.subtree("objects"),
+            erasure: root.subtree("erasure"),
             _root: Arc::clone(root),
         }
     }
@@ -130,8 +133,17 @@ impl Assembly {
         };
         let coordinator = wiring::coordinator::build(&handles, parts);
         let objects = wiring::objects::build(&handles, &coordinator, cluster);
+        let erasures = wiring::erasure::build(&handles, &coordinator, raft.as_ref());
         let metrics = wiring::metrics::bind(&handles, hooks.render_metrics);
-        let surface = wiring::api::build(cluster, &handles, &coordinator, objects, hooks.requests, metrics);
+        let surface = wiring::api::build(
+            cluster,
+            &handles,
+            &coordinator,
+            objects,
+            Arc::clone(&erasures),
+            hooks.requests,
+            metrics,
+        );
 
         if let Some(groups) = &groups {
             groups.start(&joined.service).await;
@@ -151,8 +163,15 @@ impl Assembly {
         wiring::maintenance::start_purge(&handles, cluster, &partitions, &subtrees.maintenance);
         reclaim::start(handles.database.clone(), &subtrees.maintenance);
         let interval = cluster.storage.scrub_interval;
-        wiring::maintenance::scrubber(&handles, &partitions, raft, interval).start(&subtrees.maintenance);
-        wiring::objects::start(&handles, &coordinator, cluster, &subtrees.objects);
+        wiring::maintenance::scrubber(&handles, &partitions, raft.clone(), interval)
+            .start(&subtrees.maintenance);
+        let parts = ErasureParts {
+            erasures,
+            sweeper: wiring::objects::start(&handles, &coordinator, cluster, &subtrees.objects),
+            handles: Arc::clone(&partitions),
+            raft,
+        };
+        wiring::erasure::start(&handles, &coordinator, parts, &subtrees.erasure);
         Ok(Self {
             subtrees,
             handles,
@@ -222,6 +241,7 @@ impl Assembly {
         // otherwise use up the time for the leadership transfers.
         self.subtrees.maintenance.cancel();
         self.subtrees.objects.cancel();
+        self.subtrees.erasure.cancel();
         if let Some(groups) = self.groups {
             let peers_notified_at =
                 Instant::now() + self.handles.replication.heartbeat_interval + REGION_ROUND_TRIP;
@@ -241,6 +261,7 @@ impl Assembly {
         self.network.shutdown().await;
         self.subtrees.maintenance.stop().await;
         self.subtrees.objects.stop().await;
+        self.subtrees.erasure.stop().await;
         self.subtrees.replication.stop().await;
         self.subtrees.partitions.stop().await;
         self.subtrees.coordinator.stop().await;

@@ -9,6 +9,7 @@ use parking_lot::RwLock;
 use crate::ports::store::{
     Committer, Completion, Durability, Family, Store, StoreError, StoreView, Visit, WriteSet, commit,
 };
+use crate::wire::keys::row::KeyRange;
 
 /// A committer that forwards write sets until it is closed.
 pub struct Fence {
@@ -102,6 +103,10 @@ impl Store for FencedStore {
 
     fn reclaim(&self) -> Result<(), StoreError> {
         self.inner.reclaim()
+    }
+
+    fn shred(&self, rows: &KeyRange) -> Result<(), StoreError> {
+        self.inner.shred(rows)
     }
 }
 

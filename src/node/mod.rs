@@ -14,6 +14,7 @@ mod departures_test;
 mod drop_test;
 #[cfg(test)]
 mod elections_test;
+mod erasure_metrics;
 #[cfg(test)]
 mod failover_test;
 mod fence;

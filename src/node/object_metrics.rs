@@ -14,8 +14,10 @@ pub(super) fn render_objects(page: &mut Page, chunks: &NodeChunks, counters: &No
         .gauge("chunks_bytes", stored.bytes);
     page.help("Disk space used by chunks, including removed chunks that are not yet reclaimed")
         .gauge("chunks_disk_bytes", stored.disk_bytes);
-    page.help("Unreferenced chunks removed before the end of the grace period because of a quota")
-        .counter("chunks_swept", chunks.sweeps.removed.get());
+    page.help(
+        "Unreferenced chunks removed before the end of the grace period because of a quota or an erasure",
+    )
+    .counter("chunks_swept", chunks.sweeps.removed.get());
     let missing = chunks.backlog();
     page.help("Estimated number of referenced chunks that are missing on this node")
         .gauge("chunks_missing", missing.estimated_count());

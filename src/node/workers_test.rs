@@ -83,6 +83,9 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("objects/lifecycle", Worker, false, Nothing),
     ("objects/orphaned-uploads", Worker, false, Nothing),
     ("objects/scrubber", Worker, false, Nothing),
+    ("erasure/jobs", Worker, false, Nothing),
+    ("erasure/delete", Worker, false, Nothing),
+    ("erasure/purge", Worker, false, Nothing),
 ];
 
 fn activities(conditions: &[Needs]) -> Vec<(&'static str, Kind, bool)> {

@@ -146,7 +146,7 @@ impl Objects {
     }
 
     /// Returns the object version or upload part that a request writes, if its chunks are subject
-    /// to a quota. Sweeps can garbage-collect such chunks before the grace period ends.
+    /// to a quota or an erasure. Sweeps can remove such chunks before the grace period ends.
     fn sweepable_version(&self, request: &Request) -> Option<(Key, Arc<ObjectVersion>)> {
         let Action::Write(transaction) = &request.action else {
             return None;
@@ -157,11 +157,12 @@ impl Objects {
                 Operation::UpdateUpload { set, .. } => &set.first()?.1,
                 _ => return None,
             };
-            let has_budget = |id: &ChunkId| self.quotas.chunk_budget(id.owner()).is_some();
+            let is_erasing = self.chunks.sweeps.is_erasing();
+            let is_sweepable = |id: &ChunkId| is_erasing || self.quotas.chunk_budget(id.owner()).is_some();
             version
                 .chunks()
                 .iter()
-                .any(has_budget)
+                .any(is_sweepable)
                 .then(|| (write.key.clone(), Arc::clone(version)))
         })
     }

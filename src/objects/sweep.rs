@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, RwLock};
 use tokio::time::{Instant, sleep};
 
 use crate::catalog::quotas::Quotas;
@@ -31,6 +31,16 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// Segment files are compacted once their dead space has grown by this many bytes.
 const COMPACTION_BYTES: u64 = 8 * 1024 * 1024;
 
+/// Maximum number of unreferenced chunks that an erasure tracks in memory.
+const TRACKED_CHUNKS_MAX: usize = 65_536;
+
+/// The reason for a sweep.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Budget,
+    Erasure,
+}
+
 /// Keeps the chunks of each namespace or tenant within its chunk budget.
 pub(crate) struct Sweeper {
     pub(crate) clock: SteadyClock,
@@ -38,11 +48,13 @@ pub(crate) struct Sweeper {
     pub(crate) replicator: Arc<ChunkReplicator>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) writer: Arc<Writer>,
+    /// Held exclusively by an erasure, because two sweeps must not share a candidate.
+    pub(crate) running: RwLock<()>,
 }
 
 impl Sweeper {
-    pub(crate) fn start(self, supervisor: &Supervisor) {
-        supervisor.spawn_task(Spec::new("sweeps"), Arc::new(self), Self::run);
+    pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
+        supervisor.spawn_task(Spec::new("sweeps"), self, Self::run);
     }
 
     /// Handles requests for garbage collection sweeps forever. Chunk owners are swept concurrently,
@@ -88,7 +100,8 @@ impl Sweeper {
             let started = Instant::now();
             let round = async {
                 if is_forced || is_over() {
-                    self.sweep(owner, self.clock.now()).await?;
+                    let _shared = self.running.read().await;
+                    self.sweep(owner, self.clock.now(), Cause::Budget).await?;
                 }
                 Ok::<_, Failure>(self.compact_if_due(dead_bytes).await?)
             };
@@ -105,9 +118,49 @@ impl Sweeper {
         }
     }
 
+    /// Returns the owners that have chunks on this node.
+    pub(crate) async fn owners(&self) -> Result<BTreeSet<ChunkOwner>, ChunkError> {
+        let (mut owners, mut after) = (BTreeSet::new(), None);
+        while let Some(first) = self.chunks.stored().list(after).await?.ids.first() {
+            owners.insert(first.owner());
+            after = Some(ChunkId::upper_bound(first.owner()));
+        }
+        Ok(owners)
+    }
+
+    /// Runs one sweep for an erasure. Returns `true` once every chunk of `owners` that was
+    /// unreferenced at the first call has been removed or is referenced again.
+    ///
+    /// `remaining` tracks those chunks between calls and must start as `None`. Later uploads are
+    /// not tracked, so they cannot delay the erasure.
+    pub(crate) async fn remove_unreferenced(
+        &self,
+        owners: &BTreeSet<ChunkOwner>,
+        remaining: &mut Option<BTreeSet<ChunkId>>,
+    ) -> Result<bool, Failure> {
+        let mut found = BTreeSet::new();
+        for &owner in owners {
+            let exclusive = self.running.write().await;
+            self.sweep(owner, self.clock.now(), Cause::Erasure).await?;
+            drop(exclusive);
+            let mut after = Some(ChunkId::lower_bound(owner));
+            while after.is_some_and(|after| after.owner() == owner) && found.len() < TRACKED_CHUNKS_MAX {
+                let mut page = self.chunks.stored().list(after).await?;
+                let is_tracked = |id: &ChunkId| remaining.as_ref().is_none_or(|ids| ids.contains(id));
+                page.ids.retain(|id| id.owner() == owner && is_tracked(id));
+                found.extend(self.replicator.unreferenced_in_region(page.ids).await?);
+                after = page.next;
+            }
+        }
+        let is_done = found.is_empty();
+        // A truncated set would miss chunks, so the next call collects the set again.
+        *remaining = (found.len() < TRACKED_CHUNKS_MAX).then_some(found);
+        Ok(is_done)
+    }
+
     /// Scans all chunks of `owner` once and removes the chunks that are unreferenced and not in
     /// use.
-    async fn sweep(&self, owner: ChunkOwner, now: WallTime) -> Result<(), Failure> {
+    async fn sweep(&self, owner: ChunkOwner, now: WallTime, cause: Cause) -> Result<(), Failure> {
         let chunks = &self.chunks;
         let mut after = Some(ChunkId::lower_bound(owner));
         while after.is_some_and(|after| after.owner() == owner) {
@@ -115,7 +168,7 @@ impl Sweeper {
                 .garbage_of_owner(after, owner, UNREFERENCED_MIN, now)
                 .await?;
             if !garbage.is_empty() {
-                self.remove_if_unused(garbage).await?;
+                self.remove_if_unused(garbage, cause).await?;
             }
             after = next;
         }
@@ -123,7 +176,7 @@ impl Sweeper {
     }
 
     /// Removes the chunks that no write or read in the region needs.
-    async fn remove_if_unused(&self, mut garbage: Vec<Garbage>) -> Result<(), Failure> {
+    async fn remove_if_unused(&self, mut garbage: Vec<Garbage>, cause: Cause) -> Result<(), Failure> {
         // From now on, if an upload sends one of these chunks again, the chunk is protected from
         // removal as soon as it arrives.
         let candidates = self
@@ -135,6 +188,10 @@ impl Sweeper {
         garbage.retain(|chunk| !in_use.contains(&chunk.id));
         if garbage.is_empty() {
             return Ok(());
+        }
+        if cause == Cause::Erasure {
+            // An earlier upload may have written its row in another region.
+            self.replicator.local_chunks.wait_for_remote_writes().await?;
         }
         // After this barrier, the rows of those submitted writes are on this node, and `remove`
         // skips the chunks that they reference.

@@ -117,6 +117,12 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// Returns [`ChunkError::Store`] if a read or write fails.
     async fn compact(&self) -> Result<u64, ChunkError>;
 
+    /// Rewrites every file that contains a chunk that was removed before the call.
+    ///
+    /// # Errors
+    /// Returns [`ChunkError::Store`] if such a file remains. The call can be retried.
+    async fn shred(&self) -> Result<(), ChunkError>;
+
     /// Verifies the chunks following `after` until `bytes_max` bytes have been read, and returns
     /// the IDs of corrupt chunks. [`Self::has`] then reports those chunks as missing, and
     /// [`Self::put`] repairs them.

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 pub use crate::ports::write_set::{Update, WriteSet};
+use crate::wire::keys::row::KeyRange;
 
 /// A column family. The names are persisted: never rename one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -319,6 +320,16 @@ pub trait Store: Send + Sync + 'static {
     /// # Errors
     /// Fails if space cannot be reclaimed yet. The call can be retried.
     fn reclaim(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Rewrites the store's files so that none of them contains a key or value that was deleted or
+    /// overwritten before the call. In [`Family::Rows`], this applies only to the keys in `rows`.
+    /// Closes older views, and may take as long as rewriting the whole store.
+    ///
+    /// # Errors
+    /// Fails if old data may remain. The call can be retried.
+    fn shred(&self, _rows: &KeyRange) -> Result<(), StoreError> {
         Ok(())
     }
 }

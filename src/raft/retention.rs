@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::LogIdOptionExt as _;
@@ -14,6 +15,7 @@ use super::group::Group;
 use super::sizes::EntrySizes;
 use crate::model::consensus::{GroupId, MemberId};
 use crate::model::limits;
+use crate::model::raft::RaftIndex;
 use crate::storage::partition::read_checkpoint;
 
 /// Number of compactions, one per second, for which a pin outlasts the follower's last progress.
@@ -35,6 +37,8 @@ pub(super) struct Retention {
     entries: u64,
     pub(super) sizes: EntrySizes,
     pins: Mutex<BTreeMap<MemberId, Pin>>,
+    /// Entries before this index are purged as soon as all members have them.
+    erased_before: AtomicU64,
 }
 
 /// The positions in a group's log that determine how far it can be purged.
@@ -54,6 +58,7 @@ impl Retention {
             entries: entries_per_partition.saturating_mul(partitions),
             sizes,
             pins: Mutex::default(),
+            erased_before: AtomicU64::new(0),
         }
     }
 
@@ -98,12 +103,27 @@ impl Retention {
             let lag_max = bytes_max.max(limits::RAFT_LAGGING_BYTES_MAX);
             Some(spare(self.sizes.last_over(bytes_max / 2)?, slowest, lag_max))
         });
-        let through = spare(by_count.max(by_size)?, pinned, ceiling.max(data_bytes)).min(log.checkpoint);
+        let erased = self.erased_before.load(Ordering::Relaxed).checked_sub(1);
+        let erased = erased.map(|index| log.matched.values().copied().fold(index, u64::min));
+        let through = spare(
+            by_count.max(by_size).max(erased)?,
+            pinned,
+            ceiling.max(data_bytes),
+        )
+        .min(log.checkpoint);
         (through >= log.first).then_some(through)
     }
 }
 
 impl Group {
+    /// Makes [`Self::compact_log`] purge the entries through `index`, regardless of the size of the
+    /// log. The request is lost when the group restarts.
+    pub fn request_purge(&self, index: RaftIndex) {
+        self.retention
+            .erased_before
+            .fetch_max(index.0 + 1, Ordering::Relaxed);
+    }
+
     /// Stores the checkpoint, and purges the log if it is too long, or too large relative to
     /// `data_bytes`, the size of the group's partitions. Must be called once per second. After a
     /// failure, the next call retries. Cancel safe.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 
 use crate::model::consensus::{GroupId, GroupMembers, MemberId};
+use crate::model::ids::PartitionId;
 use crate::model::raft::RaftIndex;
 use crate::raft::Group;
 use crate::region::client::NodeClient;
@@ -18,6 +19,20 @@ use crate::wire::group::GroupRequest;
 
 /// Timeout for a commit index request. The request is repeated after a second if still needed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Purges Raft log entries ahead of the retention policy.
+#[derive(Clone)]
+pub struct LogPurger(pub(super) Arc<RunningGroups>);
+
+impl LogPurger {
+    /// Requests that this node purge the log of the partition's group through `index`. Repeat the
+    /// call until the entries are gone, because the group may restart or split.
+    pub fn purge_through(&self, partition: PartitionId, index: RaftIndex) {
+        if let Some(raft) = self.0.of(partition) {
+            raft.request_purge(index);
+        }
+    }
+}
 
 /// Periodic maintenance of the Raft logs. All subtasks are cancel safe.
 #[derive(Clone)]

@@ -57,6 +57,7 @@ mod voting;
 mod writes;
 
 pub use client::NodeClient;
+pub use log_upkeep::LogPurger;
 pub use lost_quorum::QuorumRecovery;
 pub use membership::Membership;
 pub(crate) use parts::RaftParts;

@@ -31,7 +31,7 @@ use crate::region::group_partitions::GroupPartitions;
 use crate::region::heartbeats::Heartbeats;
 use crate::region::leaders::Leaders;
 use crate::region::leases::Leases;
-use crate::region::log_upkeep::LogUpkeep;
+use crate::region::log_upkeep::{LogPurger, LogUpkeep};
 use crate::region::lost_quorum::QuorumRecovery;
 use crate::region::membership::Membership;
 use crate::region::node_health::HealthPoller;
@@ -120,6 +120,7 @@ impl RaftParts {
             layout,
         ));
         let running = Arc::new(RunningGroups::default());
+        let log_purger = LogPurger(Arc::clone(&running));
         let departures = Arc::new(Departures::new(layout));
         let commit_indexes = Arc::new(CommitIndexQueue::default());
         let client = Arc::new(NodeClient {
@@ -385,6 +386,7 @@ impl RaftParts {
                 writes,
                 membership,
                 recovery,
+                logs: log_purger,
             },
             splitter,
             surveyor,

@@ -12,6 +12,7 @@ use crate::model::ids::RegionId;
 use crate::model::placement::SYSTEM_PARTITION;
 use crate::region::client::NodeClient;
 use crate::region::dropping::ReplicaDropper;
+use crate::region::log_upkeep::LogPurger;
 use crate::region::lost_quorum::QuorumRecovery;
 use crate::region::membership::Membership;
 use crate::region::node_health::HealthPoller;
@@ -53,6 +54,7 @@ pub struct RaftHandles {
     pub writes: Arc<LeaderWrites>,
     pub membership: Arc<Membership>,
     pub recovery: Arc<QuorumRecovery>,
+    pub logs: LogPurger,
 }
 
 /// The owner of the activities that keep a node's groups running. Dropping it cancels the

@@ -3,6 +3,7 @@
 //! the sweeps.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -37,9 +38,19 @@ pub struct ChunkSweeps {
     in_doubt: Mutex<BTreeMap<InDoubt, Tick>>,
     /// Number of chunks that sweeps have removed.
     pub removed: Counter,
+    is_erasing: AtomicBool,
 }
 
 impl ChunkSweeps {
+    /// Returns whether an erasure may sweep chunks, even those of owners without a quota.
+    pub fn is_erasing(&self) -> bool {
+        self.is_erasing.load(Ordering::Relaxed)
+    }
+
+    pub fn set_erasing(&self, is_erasing: bool) {
+        self.is_erasing.store(is_erasing, Ordering::Relaxed);
+    }
+
     /// Requests a check of a chunk owner's disk usage. A sweep runs if the usage exceeds the sweep
     /// threshold or if `is_forced` is set.
     pub fn request(&self, owner: ChunkOwner, is_forced: bool) {

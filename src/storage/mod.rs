@@ -27,6 +27,7 @@ mod rocks_deletions;
 mod rocks_errors;
 mod rocks_open;
 mod rocks_options;
+mod rocks_shred;
 mod rocks_view;
 pub(crate) mod torn_tail;
 mod verify_chunks;

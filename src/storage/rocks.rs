@@ -24,10 +24,12 @@ use super::rocks_deletions::Deletions;
 use super::rocks_errors;
 use super::rocks_open::{self, OpenReport, handle};
 use super::rocks_options::{Resources, RocksConfig};
+use super::rocks_shred::Shredder;
 use super::rocks_view::Views;
 use super::torn_tail;
 use crate::model::limits;
 use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet};
+use crate::wire::keys::row::KeyRange;
 
 /// Number of level-0 files in a family at which writes are slowed down. This is the RocksDB
 /// default.
@@ -392,6 +394,21 @@ impl Store for RocksStore {
         self.needs_reopen.store(false, Ordering::Release);
         tracing::info!(dir = %self.dir.display(), generation, "store reopened after a failed write");
         Ok(generation)
+    }
+
+    fn shred(&self, rows: &KeyRange) -> Result<(), StoreError> {
+        self.recover()?;
+        // A compaction keeps every version that a snapshot can read.
+        self.views.close_older();
+        let db = self.engine()?;
+        let shredder = Shredder {
+            store: self,
+            db: &db,
+            dir: &self.dir,
+        };
+        let result = shredder.run(rows);
+        self.reserve.invalidate_reading();
+        result
     }
 
     fn reclaim(&self) -> Result<(), StoreError> {

@@ -122,7 +122,9 @@ impl Resources {
         // Write back incrementally, so that a commit's fsync does not queue behind 64 MiB of
         // compaction output.
         options.set_bytes_per_sync(1024 * 1024);
-        options.set_max_manifest_file_size(64 * 1024 * 1024);
+        // An erasure replaces the manifest by filling it. RocksDB raises this limit in proportion
+        // to the number of files.
+        options.set_max_manifest_file_size(1024 * 1024);
 
         // Bound RocksDB's info log and disable its periodic statistics threads. `engine_stats`
         // reads statistics on demand.

@@ -10,7 +10,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rocksdb::{DB, ReadOptions, Snapshot};
@@ -20,6 +20,9 @@ use super::rocks_open::handle;
 use crate::model::limits;
 use crate::ports::blocking::lower_thread_priority;
 use crate::ports::store::{Family, Page, PageBuilder, StoreError, StoreView};
+
+/// Time that [`Views::close_older`] gives readers to finish.
+const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 type Read = Box<dyn FnOnce(&Reader<'_>) + Send>;
 
@@ -32,6 +35,7 @@ enum Request {
 
 /// A handle to a view's thread. The view is open as long as `alive` can be upgraded, because the
 /// thread holds the only strong reference.
+#[derive(Clone)]
 struct OpenView {
     alive: Weak<()>,
     requests: Sender<Request>,
@@ -84,6 +88,21 @@ impl Views {
         })?;
         ready_rx.recv().map_err(|_| StoreError::ViewExpired)?;
         Ok(Box::new(RocksView { requests }))
+    }
+
+    /// Blocks until all views that are open now have closed. Closes them after a grace period.
+    pub(super) fn close_older(&self) {
+        let older = self.open.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let deadline = Instant::now() + CLOSE_GRACE_PERIOD;
+        for view in older {
+            while view.alive.strong_count() > 0 {
+                if Instant::now() >= deadline {
+                    // Sending fails if the view has just closed.
+                    let _ = view.requests.send(Request::Close);
+                }
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        }
     }
 
     /// Signals all views to close after their current read.

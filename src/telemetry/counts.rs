@@ -32,6 +32,17 @@ pub struct NodeCounters {
     pub read_failovers: Counter,
     /// Counts of items expired by bucket lifecycle rules, in the order of [`ExpiredKind::ALL`].
     pub lifecycle_expirations: [Counter; ExpiredKind::ALL.len()],
+    pub erasures: ErasureCounts,
+}
+
+/// The progress of erasures, as seen by this node.
+#[derive(Debug, Default)]
+pub struct ErasureCounts {
+    pub pending: AtomicU64,
+    /// Time since the oldest pending erasure was requested, or 0.
+    pub oldest_age_ms: AtomicU64,
+    /// Rows that this node deleted as a partition leader.
+    pub rows: Counter,
 }
 
 /// Event counters for this node's Raft groups.

@@ -19,6 +19,7 @@ pub mod batch;
 pub mod bootstrap;
 pub mod chunks;
 pub mod codec;
+pub mod erasure;
 pub mod fenced;
 pub mod group;
 pub mod heartbeat;

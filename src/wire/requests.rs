@@ -90,6 +90,8 @@ pub enum ChunkRequest {
     /// Reports which of the listed chunks are in use on the node by a row, a reader or an
     /// unfinished write.
     InUse(Vec<ChunkId>),
+    /// Reports which of the listed chunks the node's rows reference.
+    Referenced(Vec<ChunkId>),
 }
 
 impl PeerRequest {
@@ -142,6 +144,7 @@ fn check_chunks(request: &ChunkRequest) -> Result<(), DecodeError> {
         | ChunkRequest::Has(chunks)
         | ChunkRequest::Missing(chunks)
         | ChunkRequest::InUse(chunks)
+        | ChunkRequest::Referenced(chunks)
             if chunks.len() > limits::CHUNK_PAGE_MAX =>
         {
             reject(format!("it lists {} chunks", chunks.len()))
@@ -199,7 +202,7 @@ fn check_write(write: &WriteRequest) -> Result<(), DecodeError> {
         }
         Operation::DeleteRegister { context } => check_context(context.as_deref()),
         Operation::UpdateMap { set, .. } => set.iter().try_for_each(|(_, value)| check_value(value)),
-        Operation::Sweep(_) => reject("it contains an internal operation"),
+        Operation::Sweep(_) | Operation::Erase { .. } => reject("it contains an internal operation"),
         Operation::PutObject { version, .. } => check_object(version),
         Operation::UpdateUpload { set, .. } => set.iter().try_for_each(|(_, part)| check_object(part)),
         Operation::TagObject { tags, .. } if pair_bytes(tags) > limits::OBJECT_TEXT_BYTES_MAX => {

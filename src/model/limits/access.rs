@@ -130,3 +130,12 @@ pub const AUDIT_HEAD_INTERVAL_MS: u64 = 60_000;
 /// Maximum number of distinct namespace names that a tenant's own admins can drop. Every node keeps
 /// about 100 bytes in memory for each name.
 pub const TENANT_DROPPED_NAMES_MAX: usize = 50_000;
+
+/// Maximum number of pending erasures. Every node reads all of them once per second.
+pub const ERASURES_PENDING_MAX: usize = 256;
+
+/// Maximum number of pending erasures per tenant, so that one tenant cannot block the others.
+pub const TENANT_ERASURES_PENDING_MAX: usize = 32;
+
+/// Maximum number of erasures in one page of a listing.
+pub const ERASURES_LISTED_MAX: usize = 1000;

@@ -125,7 +125,8 @@ impl WriteRequest {
             | Operation::ResetCounter
             | Operation::DeleteFlag
             | Operation::Drop(_)
-            | Operation::Sweep(_) => Permission::DeleteRecord,
+            | Operation::Sweep(_)
+            | Operation::Erase { .. } => Permission::DeleteRecord,
             Operation::PutObject { .. } | Operation::UpdateUpload { .. } => Permission::PutObject,
             Operation::RemoveObjectVersion { .. } | Operation::ExpireVersion { .. } => {
                 Permission::DeleteObjectVersion

@@ -178,6 +178,14 @@ impl CounterRow {
             .max()
     }
 
+    /// Returns the contributions whose first addition `cutoff` covers, even if they were reset.
+    pub(super) fn started_within(&self, cutoff: &VersionVector) -> Self {
+        let mut row = self.clone();
+        row.contributions
+            .retain(|contribution| cutoff.covers(&contribution.first));
+        row
+    }
+
     /// Returns the totals of each contribution that still counts. A reset stores them as floors,
     /// which are subtracted from the totals to bring the locally observed value to 0.
     #[must_use]

@@ -9,6 +9,7 @@
 pub mod counter;
 mod delta;
 mod dropped;
+mod erasure;
 pub mod field;
 pub mod flag;
 pub mod join;

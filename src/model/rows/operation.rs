@@ -12,6 +12,7 @@ use crate::model::ids::SubKey;
 use crate::model::object::{ObjectVersion, null_version, pair_bytes};
 use crate::model::record::{RecordType, Version};
 use crate::model::rows::{Collection, Purge};
+use crate::model::vector::VersionVector;
 
 /// An operation on one record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,6 +115,15 @@ pub enum Operation {
     Drop(Collection),
     /// Purges dropped values or a drop marker. Only a partition's leader issues this operation.
     Sweep(Purge),
+    /// Removes the values of one row that were written before an erasure, as described in
+    /// [`Row::erasure`](super::Row::erasure). Only the node that leads the partition submits it.
+    Erase {
+        record_type: RecordType,
+        /// The row's sub-key.
+        part: Option<SubKey>,
+        /// Covers the changes whose values are removed.
+        cutoff: VersionVector,
+    },
 }
 
 impl Operation {
@@ -150,6 +160,7 @@ impl Operation {
             Self::UpdateUpload { .. } => RecordType::Upload,
             Self::Drop(collection) => collection.record_type(),
             Self::Sweep(purge) => purge.record_type,
+            Self::Erase { record_type, .. } => *record_type,
         }
     }
 
@@ -169,6 +180,7 @@ impl Operation {
             | Self::TagObject { id, .. }
             | Self::SetObjectAcl { id, .. }
             | Self::ExpireVersion { id, .. } => Some(id),
+            Self::Erase { part, .. } => part.as_ref(),
             _ => None,
         }
     }
@@ -216,6 +228,7 @@ impl Operation {
             Self::Sweep(purge) => {
                 purge.part.as_ref().map_or(0, |part| part.as_str().len()) + purge.expired.len() * DOT_BYTES
             }
+            Self::Erase { part, .. } => part.as_ref().map_or(0, |part| part.as_str().len()) + 64,
             _ => 16,
         }
     }

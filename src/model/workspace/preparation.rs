@@ -204,6 +204,7 @@ impl Preparation {
             } => self.expire_version(workspace, request, (id, *timestamp, *is_current), *keeps_versions),
             Operation::Drop(collection) => self.write_if_stored(workspace, request, Delta::Drop(*collection)),
             Operation::Sweep(purge) => self.write_if_stored(workspace, request, Delta::Purge(purge.clone())),
+            Operation::Erase { cutoff, .. } => self.erase(workspace, request, cutoff).map(Ok),
             _ => self.write_row(workspace, request),
         }
     }
@@ -243,6 +244,24 @@ impl Preparation {
             self.push(workspace, id.record.clone(), delta)?;
         }
         Ok(())
+    }
+
+    /// Removes the values of the request's row that `cutoff` covers.
+    fn erase<S: RowSource>(
+        &mut self,
+        workspace: &mut Workspace<'_, S>,
+        request: &WriteRequest,
+        cutoff: &VersionVector,
+    ) -> Result<Applied, ApplyError<S::Error>> {
+        let mut version = None;
+        if let Some(id) = request.row()
+            && let Some(row) = workspace.row(&id)?
+            && let Some(delta) = row.erasure(id.sub_key.as_ref(), cutoff)
+        {
+            version = Some(self.push(workspace, id.record, delta)?);
+        }
+        let (tag, effect) = (None, WriteEffect::Written);
+        Ok(Applied { version, tag, effect })
     }
 
     /// Writes the tags or ACL of a version to a separate row, if the version still exists.

@@ -7,6 +7,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::{DEADLINE, until};
 use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet};
+use crate::wire::keys::row::KeyRange;
 
 /// The kind of operation that a [`Stall`] blocks.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -121,5 +122,9 @@ impl Store for StallingStore {
 
     fn reclaim(&self) -> Result<(), StoreError> {
         self.inner.reclaim()
+    }
+
+    fn shred(&self, rows: &KeyRange) -> Result<(), StoreError> {
+        self.inner.shred(rows)
     }
 }

@@ -8,6 +8,7 @@ use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
 use crate::api::{ApiService, DOCUMENT, NativeApi, RenderMetrics, RequestObserver, region_header};
 use crate::catalog::key_usage::RateLimiter;
 use crate::config::ClusterConfig;
+use crate::erasure::Erasures;
 use crate::model::limits;
 use crate::node::wiring::coordinator::Coordinator;
 use crate::node::wiring::handles::Handles;
@@ -19,6 +20,7 @@ pub(crate) fn build(
     node: &Handles,
     coordinator: &Coordinator,
     objects: Objects,
+    erasures: Arc<Erasures>,
     observer: Arc<dyn RequestObserver>,
     render_metrics: RenderMetrics,
 ) -> ApiService {
@@ -66,6 +68,7 @@ pub(crate) fn build(
         inspector: Arc::clone(&coordinator.inspector),
         missing_objects: MissingObjects(objects.clone()),
         region_admin: Arc::clone(&coordinator.region_admin),
+        erasures,
         node_admin: Arc::clone(&coordinator.node_admin),
         replication_admin: Arc::clone(&coordinator.replication_admin),
     };

@@ -2,6 +2,7 @@
 
 pub(crate) mod api;
 pub(crate) mod coordinator;
+pub(crate) mod erasure;
 pub(crate) mod handles;
 pub(crate) mod maintenance;
 pub(crate) mod metrics;

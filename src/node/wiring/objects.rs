@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::RwLock;
+
 use crate::api::s3;
 use crate::config::ClusterConfig;
 use crate::node::wiring::coordinator::Coordinator;
@@ -56,13 +58,13 @@ pub(crate) fn build(node: &Handles, coordinator: &Coordinator, cluster: &Cluster
     }
 }
 
-/// Starts the background jobs under `supervisor`.
+/// Starts the background jobs under `supervisor`. Returns the sweeper, which erasures also use.
 pub(crate) fn start(
     node: &Handles,
     coordinator: &Coordinator,
     cluster: &ClusterConfig,
     supervisor: &Supervisor,
-) {
+) -> Arc<Sweeper> {
     let puller = ChunkPuller {
         clock: Arc::clone(&node.clock),
         store: Arc::clone(&node.database.store),
@@ -74,19 +76,21 @@ pub(crate) fn start(
     };
     puller.start(supervisor);
     garbage_collector(node, coordinator, cluster.objects.garbage_grace).start(supervisor);
-    let sweeper = Sweeper {
+    let sweeper = Arc::new(Sweeper {
         clock: SteadyClock::new(Arc::clone(&node.clock)),
         chunks: Arc::clone(&node.chunks),
         replicator: Arc::clone(&coordinator.chunk_replicator),
         quotas: Arc::clone(&node.quotas),
         writer: Arc::clone(&coordinator.writer),
-    };
-    sweeper.start(supervisor);
+        running: RwLock::default(),
+    });
+    Arc::clone(&sweeper).start(supervisor);
     let lifecycle = Arc::new(lifecycle(node, coordinator));
     Arc::clone(&lifecycle).start(supervisor);
     OrphanedUploads::start(lifecycle, Arc::clone(&node.namespaces), supervisor);
     let (chunks, interval) = (Arc::clone(&node.chunks), cluster.storage.scrub_interval);
     ChunkScrubber::start(node.identity.region, chunks, interval, supervisor);
+    sweeper
 }
 
 pub(crate) fn garbage_collector(

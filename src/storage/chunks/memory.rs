@@ -198,6 +198,10 @@ impl ChunkStore for MemoryChunks {
         Ok(0)
     }
 
+    async fn shred(&self) -> Result<(), ChunkError> {
+        Ok(())
+    }
+
     async fn verify_some(&self, after: Option<ChunkId>, bytes_max: u64) -> Result<ChunkPage, ChunkError> {
         let mut state = self.memory.0.lock();
         let page: Vec<_> = state

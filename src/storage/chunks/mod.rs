@@ -45,7 +45,7 @@ use crate::ports::chunks::{ChunkError, ChunkPage, ChunkPin, ChunkPins, ChunkStor
 use crate::ports::clock::Clock;
 use crate::ports::store::{Store, StoreError};
 use crate::supervision::{ThreadExit, spawn_thread};
-use crate::wire::chunks::ChunkLocation;
+use crate::wire::chunks::{ChunkLocation, SegmentNumber};
 
 pub(super) use check::check_chunks;
 #[cfg(any(test, feature = "testing"))]
@@ -53,6 +53,10 @@ pub use memory::{ChunkMemory, MemoryChunks};
 
 /// Subdirectory of the data directory that holds the segments.
 const CHUNKS_DIR: &str = "chunks";
+
+/// Number of segments that an erasure rewrites per scan of the index. Bounds the memory for the
+/// locations of their chunks.
+const SHRED_SEGMENTS_MAX: usize = 16;
 
 /// File-backed chunk store for one data directory. Flushes queued writes on drop.
 pub struct FileChunks {
@@ -197,6 +201,31 @@ impl FileChunks {
         Ok(result.await.unwrap_or(Err(StoreError::Closed))?)
     }
 
+    /// Moves the live chunks out of sealed segments and deletes the files. Returns the bytes freed.
+    async fn compact_segments(&self, segments: Vec<SegmentNumber>) -> Result<u64, ChunkError> {
+        let (mut after, mut moves) = (None, BTreeMap::<_, Vec<_>>::new());
+        while !segments.is_empty() {
+            let page = self.read(move |reader| Ok(reader.index.page(after.as_ref())?));
+            let page = page.await?;
+            let Some((last, _)) = page.last() else { break };
+            after = Some(*last);
+            for (id, location) in page {
+                if segments.contains(&location.segment) {
+                    moves.entry(location.segment).or_default().push((id, location));
+                }
+            }
+        }
+        let mut freed = 0;
+        // Compact one segment at a time, since a full disk only has space for one segment's live
+        // chunks.
+        for number in segments {
+            self.move_chunks(moves.remove(&number).unwrap_or_default())
+                .await?;
+            freed += self.run(move |writer| writer.remove_segment(number)).await?;
+        }
+        Ok(freed)
+    }
+
     /// Moves chunks to the newest segment.
     async fn move_chunks(&self, mut chunks: Vec<(ChunkId, ChunkLocation)>) -> Result<(), ChunkError> {
         // Read in disk order.
@@ -293,27 +322,25 @@ impl ChunkStore for FileChunks {
         if segments.is_empty() && self.run(Writer::seal_segment_if_mostly_unused).await? {
             segments = self.reader.index.mostly_unused(&corrupt);
         }
-        let (mut after, mut moves) = (None, BTreeMap::<_, Vec<_>>::new());
-        while !segments.is_empty() {
-            let page = self.read(move |reader| Ok(reader.index.page(after.as_ref())?));
-            let page = page.await?;
-            let Some((last, _)) = page.last() else { break };
-            after = Some(*last);
-            for (id, location) in page {
-                if segments.contains(&location.segment) {
-                    moves.entry(location.segment).or_default().push((id, location));
-                }
-            }
+        self.compact_segments(segments).await
+    }
+
+    async fn shred(&self) -> Result<(), ChunkError> {
+        let segments = self.run(Writer::seal_segments_with_garbage).await?;
+        for batch in segments.chunks(SHRED_SEGMENTS_MAX) {
+            self.compact_segments(batch.to_vec()).await?;
         }
-        let mut freed = 0;
-        // Compact one segment at a time, since a full disk only has space for one segment's live
-        // chunks.
-        for number in segments {
-            self.move_chunks(moves.remove(&number).unwrap_or_default())
-                .await?;
-            freed += self.run(move |writer| writer.remove_segment(number)).await?;
+        let mut paths = segments
+            .iter()
+            .map(|number| segment::path(self.reader.dir(), *number));
+        match paths.find(|path| path.try_exists().unwrap_or(true)) {
+            None => Ok(()),
+            Some(path) => Err(ChunkError::Store(StoreError::Engine {
+                path,
+                detail: "the segment has a corrupt chunk, which must be fetched again or deleted first"
+                    .to_owned(),
+            })),
         }
-        Ok(freed)
     }
 
     async fn verify_some(&self, after: Option<ChunkId>, bytes_max: u64) -> Result<ChunkPage, ChunkError> {

@@ -20,7 +20,7 @@ use crate::model::hlc::WallTime;
 use crate::model::object::ChunkId;
 use crate::ports::chunks::{ChunkPins, IsUsed};
 use crate::ports::store::{Durability, Store, StoreError};
-use crate::wire::chunks::{ChunkLocation, RecordHeader, SegmentNumber};
+use crate::wire::chunks::{ChunkLocation, RecordHeader, SegmentHeader, SegmentNumber};
 
 /// Sets the threshold for sealing the newest segment before it is full. Compacting the segment must
 /// free at least `1 / EARLY_SEAL_DIVISOR` of the size of a full segment.
@@ -156,6 +156,25 @@ impl Writer {
             self.start_segment()?;
         }
         Ok(should_seal)
+    }
+
+    /// Returns the segments whose files contain anything other than live chunks, after sealing the
+    /// newest segment if it is one of them.
+    pub(super) fn seal_segments_with_garbage(&mut self) -> Result<Vec<SegmentNumber>, StoreError> {
+        self.recover()?;
+        let mut segments = Vec::new();
+        for (number, used) in self.reader.index.segments() {
+            // The file size includes the remains of a failed append, which the index omits.
+            let metadata = fs::metadata(segment::path(self.reader.dir(), number));
+            let bytes = metadata.map_err(|error| self.store_error(&error))?.len();
+            if bytes > SegmentHeader::BYTES as u64 + used.record_bytes() {
+                segments.push(number);
+            }
+        }
+        if segments.last() == Some(&self.newest) {
+            self.start_segment()?;
+        }
+        Ok(segments)
     }
 
     fn start_segment(&mut self) -> Result<(), StoreError> {

@@ -5,6 +5,7 @@
 
 mod dropping;
 mod entry;
+mod erasure;
 mod joining;
 mod load;
 mod log;
@@ -27,6 +28,10 @@ mod staged;
 
 pub use dropping::{ReplicaDrop, finish_drops, highest_log_id, read_drop};
 pub use entry::{BuiltEntry, EntryBuilder, EntryError};
+pub use erasure::{
+    discard_staged_snapshot, erasable_conflicts, erasable_outcomes, erasable_rows, has_logged,
+    has_raft_entries, has_staged,
+};
 pub use joining::{IncomingRows, check_join_space, join_rows};
 pub use load::{LoadError, LoadedPartition, load};
 pub use log::{LogEntry, commits_from, marks_from};

@@ -8,6 +8,7 @@ pub(crate) mod configuration;
 mod conflicts;
 pub(crate) mod departures;
 pub(crate) mod digest;
+pub(crate) mod erasures;
 pub(crate) mod keys;
 pub(crate) mod missing_objects;
 pub(crate) mod nodes;
@@ -324,6 +325,51 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         ),
     ])
     .responses(200, "A page of the conflict log", json::<conflicts::Conflicts>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/erasures",
+        "Starts to erase a key, a prefix, a namespace or a tenant from every file of every node.\n\n\
+         Covers records of all types and objects, with their earlier versions. The erasure is \
+         durable, continues in the background and cannot be canceled.",
+        Handler::Admins("erasure.create", |api, http| {
+            Box::pin(erasures::create(api, http))
+        }),
+    )
+    .query(&[
+        Text(
+            "namespace",
+            "The namespace or bucket. `acme/` selects all namespaces of the tenant `acme`, and `/` \
+             selects the caller's own tenant",
+        ),
+        Text("key", "Erases this key"),
+        Text("prefix", "Erases all keys with this prefix"),
+        Text("all", "If `true`, erases all keys"),
+    ])
+    .responses(202, "The erasure has started", json::<erasures::Erasure>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/erasures",
+        "Lists pending and completed erasures, oldest first. Tenants see only their own erasures.",
+        Handler::Admins("erasure.list", |api, http| Box::pin(erasures::list(api, http))),
+    )
+    .query(&[
+        Text(
+            "after",
+            "Pagination cursor: the `next` value of the previous page",
+        ),
+        Number(
+            "limit",
+            "Maximum number of results. Defaults to and is capped at 1000",
+        ),
+    ])
+    .responses(200, "A page of erasures", json::<erasures::Erasures>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/erasures/{erasure}",
+        "Returns the progress of an erasure in each region.",
+        Handler::Admins("erasure.get", |api, http| Box::pin(erasures::get(api, http))),
+    )
+    .responses(200, "The erasure", json::<erasures::Erasure>()),
 ];
 
 const REGION: &[Parameter] = &[Text(

@@ -12,7 +12,7 @@ use crate::api::endpoints::Parameter::{Number, Text};
 use crate::api::endpoints::Verb::{Delete, Get, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::errors;
-use crate::api::headers::{self, ATOLL_CONTEXT};
+use crate::api::headers::{self, ATOLL_CONTEXT, ATOLL_EXPIRES_AT};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
 use crate::api::v1::data::operation_input::OperationInput;
@@ -24,6 +24,7 @@ use crate::model::record::RecordType::Register;
 use crate::model::request::Operation;
 use crate::model::results::QueryResult;
 use crate::model::rows::Row;
+use crate::ports::clock::format_wall_time;
 
 const KEY: &str = "/v1/data/{namespace}/registers/{key}";
 
@@ -198,5 +199,9 @@ fn value(content: &change::Content) -> Response<Body> {
     // Another region may have accepted a content type that this node's HTTP library cannot send.
     let content_type = HeaderValue::from_str(&content.content_type)
         .unwrap_or(HeaderValue::from_static(DEFAULT_CONTENT_TYPE));
-    responses::raw(StatusCode::OK, content_type, content.payload.clone())
+    let mut response = responses::raw(StatusCode::OK, content_type, content.payload.clone());
+    if let Some(Ok(time)) = content.expires_at.map(|at| format_wall_time(at).try_into()) {
+        response.headers_mut().insert(&ATOLL_EXPIRES_AT, time);
+    }
+    response
 }

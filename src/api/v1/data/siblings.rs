@@ -14,6 +14,7 @@ use crate::model::change::Content;
 use crate::model::limits;
 use crate::model::record::Version;
 use crate::model::rows::{RegisterRow, RegisterVersion};
+use crate::ports::clock::format_wall_time;
 
 /// Placeholder for the causal context of a register with no versions. It is needed because not all
 /// HTTP implementations support empty header values.
@@ -41,6 +42,9 @@ struct Sibling {
     content_type: String,
     /// The value, encoded in base64.
     value_base64: String,
+    /// Expiration time (RFC 3339); omitted if the version has no TTL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at: Option<String>,
 }
 
 impl Siblings {
@@ -55,6 +59,7 @@ impl Siblings {
                     region: version.dot.replica.region.to_string(),
                     content_type: content.content_type.clone(),
                     value_base64: STANDARD.encode(&content.payload),
+                    expires_at: content.expires_at.map(format_wall_time),
                 })
                 .collect(),
         }

@@ -1,0 +1,152 @@
+//! Endpoints that start an erasure and report its progress.
+
+use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::responses;
+use crate::api::state::ClusterApi;
+use crate::erasure::ErasureView;
+use crate::model::access::Grant;
+use crate::model::erasure::{ErasureId, ErasureIdError, Keys, Scope};
+use crate::model::ids::Key;
+use crate::model::limits;
+use crate::ports::clock::format_wall_time;
+
+/// A page of erasures.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Erasures {
+    /// Pending and completed erasures, oldest first.
+    pub(crate) erasures: Vec<Erasure>,
+    /// Cursor to pass as `after` for the next page. Null on the last page.
+    pub(crate) next: Option<String>,
+}
+
+/// A request to remove records from every file of every node.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Erasure {
+    /// Erasure ID.
+    pub(crate) id: String,
+    /// The namespace or bucket. A name that ends in `/` denotes a whole tenant.
+    pub(crate) namespace: String,
+    /// The erased key; null unless a single key is erased.
+    pub(crate) key: Option<String>,
+    /// The prefix of the erased keys; null unless a prefix is erased.
+    pub(crate) prefix: Option<String>,
+    /// `pending`, or `complete` once the values are gone from the files of all regions.
+    pub(crate) state: String,
+    /// Time of the request (RFC 3339).
+    #[schema(format = DateTime)]
+    pub(crate) requested_at: String,
+    /// Number of deleted registers, counters, flags, members, fields, object versions and parts.
+    pub(crate) deleted_rows: u64,
+    /// The progress in each region.
+    pub(crate) regions: Vec<ErasureRegion>,
+}
+
+/// The progress of an erasure in one region.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ErasureRegion {
+    /// Region name.
+    pub(crate) region: String,
+    /// `unconfirmed` (new writes in this region may still be erased), `deleting`, `purging` or
+    /// `complete`.
+    pub(crate) state: String,
+    /// Time at which the values were gone from the files of all nodes in the region (RFC 3339).
+    pub(crate) completed_at: Option<String>,
+    /// The regions and nodes that have not finished their current step. Empty for tenant admins.
+    pub(crate) waiting_for: Vec<String>,
+}
+
+impl Erasure {
+    /// Converts an erasure to its API representation. Returns `None` if it is outside the admin's
+    /// tenant.
+    fn from_view(view: ErasureView, admin: &Grant) -> Option<Self> {
+        let (key, prefix) = match &view.job.scope.keys {
+            Keys::All => (None, None),
+            Keys::Prefix(prefix) => (None, Some(prefix.to_string())),
+            Keys::Exact(key) => (Some(key.to_string()), None),
+        };
+        let regions = view.regions.into_iter().map(|status| ErasureRegion {
+            region: status.region.to_string(),
+            state: <&str>::from(status.state).to_owned(),
+            completed_at: status.completed_at.map(format_wall_time),
+            // Nodes are shared, so tenants may not see them.
+            waiting_for: admin.tenant.map_or(status.waiting_for, |_| Vec::new()),
+        });
+        Some(Self {
+            id: view.id.to_string(),
+            namespace: admin.name_of(&view.job.scope.namespace)?.to_owned(),
+            key,
+            prefix,
+            state: if view.is_complete { "complete" } else { "pending" }.to_owned(),
+            requested_at: format_wall_time(view.job.requested_at),
+            deleted_rows: view.rows,
+            regions: regions.collect(),
+        })
+    }
+}
+
+fn scope(http: &HttpRequest<'_>) -> Result<Scope, Problem> {
+    let (query, admin) = (http.query, &http.caller.grant);
+    let invalid = |name: &str, error: &dyn std::fmt::Display| {
+        Problem::invalid(format!("in the query parameter {name:?}: {error}"))
+    };
+    let namespace = admin.configurable(query.text("namespace").unwrap_or_default());
+    let namespace = namespace.map_err(|error| invalid("namespace", &error))?;
+    let key = |name: &str| {
+        let key = query.text(name).map(Key::new).transpose();
+        key.map_err(|error| invalid(name, &error))
+    };
+    let keys = match (key("key")?, key("prefix")?, query.flag("all")?) {
+        (Some(key), None, false) => Keys::Exact(key),
+        (None, Some(prefix), false) => Keys::Prefix(prefix),
+        (None, None, true) => Keys::All,
+        _ => {
+            return Err(Problem::invalid(
+                "the query does not select the keys to erase: pass exactly one of \"key\", \
+                 \"prefix\" and \"all=true\"",
+            ));
+        }
+    };
+    Ok(Scope { namespace, keys })
+}
+
+fn parse_id(text: &str) -> Result<ErasureId, Problem> {
+    text.parse()
+        .map_err(|error: ErasureIdError| Problem::invalid(error.to_string()))
+}
+
+pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let view = api.erasures.request(scope(http)?).await?;
+    let erasure = Erasure::from_view(view, &http.caller.grant).ok_or_else(Problem::internal)?;
+    Ok(responses::json_with_status(StatusCode::ACCEPTED, &erasure))
+}
+
+pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let id = parse_id(http.params[0])?;
+    let _admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    let view = api.erasures.get(id).await?;
+    match view.and_then(|view| Erasure::from_view(view, &http.caller.grant)) {
+        Some(erasure) => Ok(responses::json(&erasure)),
+        None => Err(Problem::not_found(format!(
+            "this region has no erasure {id}: check the ID with `atoll erase list`, or query the \
+             region that received the request"
+        ))),
+    }
+}
+
+pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let after = http.query.text("after").map(parse_id).transpose()?;
+    let limit = http
+        .query
+        .limit(limits::ERASURES_LISTED_MAX, limits::ERASURES_LISTED_MAX)?;
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    let views = api.erasures.list(&http.caller.grant, after, limit).await?;
+    let next = views.get(limit - 1).map(|view| view.id.to_string());
+    let visible = |view| Erasure::from_view(view, &http.caller.grant);
+    let erasures = views.into_iter().filter_map(visible).collect();
+    responses::counted(responses::json(&Erasures { erasures, next }), &admission).await
+}

@@ -1,0 +1,168 @@
+//! Deletes the values that an erasure's cutoffs cover, in the partitions that this node leads.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::coordinator::admitter::Admitter;
+use crate::erasure::records::ErasureRecords;
+use crate::model::erasure::{Deletion, Erasure, Part, Scope};
+use crate::model::ids::{PartitionId, RegionId};
+use crate::model::record::{RecordType, RowId};
+use crate::model::request::{Operation, Precondition, Transaction, WriteRequest};
+use crate::model::vector::VersionVector;
+use crate::partition::PartitionHandle;
+use crate::ports::store::Store;
+use crate::storage::partition::{erasable_rows, read_position};
+use crate::supervision::{Activity, Failure, Next, Throttle, Worker, external};
+use crate::telemetry::counts::NodeCounters;
+use crate::topology::group_table::GroupTable;
+use crate::wire::keys::row::RowKey;
+
+/// Writes the deletes of the erasures that this region executes.
+pub(crate) struct Deleter {
+    pub(crate) records: Arc<ErasureRecords>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) counters: Arc<NodeCounters>,
+    pub(crate) admitter: Arc<Admitter>,
+    /// Indexed by partition ID.
+    pub(crate) handles: Arc<[PartitionHandle]>,
+}
+
+impl Deleter {
+    /// Processes the new cutoffs in the partitions that this node leads, and records the progress.
+    /// A failed partition does not hold up the other partitions.
+    async fn advance(&self, erasure: &Erasure, activity: &Activity) -> Result<(), Failure> {
+        let node = self.records.identity.node;
+        let recorded = erasure.deletions.get(&node).cloned().unwrap_or_default();
+        let (mut deletions, mut result) = (recorded.clone(), Ok(()));
+        for (done, &partition) in erasure.partitions.iter().enumerate() {
+            if !self.groups.leads(partition) {
+                continue;
+            }
+            activity.set_progress(done as u64, Some(erasure.partitions.len() as u64));
+            match self.delete_in(erasure, partition).await {
+                Ok(None) => {}
+                Ok(Some(new)) => {
+                    let deletion = deletions.entry(partition).or_default();
+                    deletion.regions.extend(new.regions);
+                    deletion.through.merge(&new.through);
+                    deletion.rows += new.rows;
+                }
+                Err(error) => result = Err(format!("failed to erase rows in partition {partition}: {error}")),
+            }
+        }
+        if deletions != recorded {
+            let parts = [Part::Deletions(node, deletions)];
+            self.records.write(erasure.id, &parts, &[]).await?;
+        }
+        Ok(result?)
+    }
+
+    /// Returns `None` if there is no progress to record, for example because no cutoff is ready.
+    async fn delete_in(
+        &self,
+        erasure: &Erasure,
+        partition: PartitionId,
+    ) -> Result<Option<Deletion>, Failure> {
+        let (database, generation) = (&self.records.database, self.groups.replica_generation(partition));
+        let applied = || read_position(database.store.as_ref(), partition).map(|position| position.vector);
+        let regions: BTreeSet<RegionId> = erasure.deletable(partition, &applied()?);
+        if regions.is_empty() || generation.is_none() {
+            return Ok(None);
+        }
+        let processed = &erasure.deletion(partition).regions | &regions;
+        let cutoff = erasure.cutoff(partition, &processed);
+        let (rows, has_counters) = self.delete_rows(partition, &erasure.job.scope, &cutoff).await?;
+        // The barrier must also cover the purges that remove the totals of reset counters.
+        if has_counters && processed.is_superset(&erasure.job.regions) {
+            return Ok((rows > 0).then(|| Deletion {
+                rows,
+                ..Deletion::default()
+            }));
+        }
+        // The stored version vector covers every delete that the scan observed, even a client's.
+        let through = applied()?;
+        let is_valid = self.groups.replica_generation(partition) == generation;
+        Ok(is_valid.then_some(Deletion {
+            regions,
+            through,
+            rows,
+        }))
+    }
+
+    /// Returns the number of rows deleted, and whether any counter had erased totals.
+    async fn delete_rows(
+        &self,
+        partition: PartitionId,
+        scope: &Scope,
+        cutoff: &VersionVector,
+    ) -> Result<(u64, bool), Failure> {
+        let (mut rest, mut deleted, mut has_counters) = (Some(RowKey::partition_range(partition)), 0, false);
+        while let Some(range) = rest.take().filter(|_| !cutoff.is_empty()) {
+            let (started, scope, covered) = (Instant::now(), scope.clone(), cutoff.clone());
+            let find = move |store: &dyn Store| erasable_rows(store, &range, &scope, &covered);
+            let rows;
+            (rows, rest) = self.records.database.run(find).await??;
+            if rows.is_empty() {
+                continue;
+            }
+            has_counters |= rows
+                .iter()
+                .any(|row| row.record.record_type == RecordType::Counter);
+            let transaction = Transaction {
+                writes: rows.into_iter().map(|row| erase(row, cutoff)).collect(),
+                idempotency: None,
+                bucket: None,
+            };
+            let handle = &self.handles[usize::from(partition.0)];
+            let admission = self.admitter.admit_unlimited()?;
+            let results = handle.write(None, transaction, admission).await?.outcome?;
+            let count = results.iter().filter(|result| result.version.is_some()).count() as u64;
+            self.counters.erasures.rows.add(count);
+            deleted += count;
+            Throttle::HALF.pause(started).await;
+        }
+        Ok((deleted, has_counters))
+    }
+}
+
+fn erase(row: RowId, cutoff: &VersionVector) -> WriteRequest {
+    let operation = Operation::Erase {
+        record_type: row.record.record_type,
+        part: row.sub_key,
+        cutoff: cutoff.clone(),
+    };
+    WriteRequest::new(
+        row.record.namespace,
+        row.record.key,
+        Precondition::None,
+        operation,
+    )
+}
+
+#[derive(Clone)]
+pub(super) struct DeleteWorker {
+    pub(super) deleter: Arc<Deleter>,
+    /// Notified while an erasure is pending.
+    pub(super) pending: Arc<Notify>,
+}
+
+impl Worker for DeleteWorker {
+    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        let (records, mut result) = (&self.deleter.records, Ok(()));
+        let pending = records.pending().map_err(external)?;
+        for erasure in &pending.erasures {
+            if erasure.executor(&records.regions()) == Some(records.identity.region) {
+                result = result.and(self.deleter.advance(erasure, activity).await);
+            }
+        }
+        result.map(|()| Next::Scheduled).map_err(external)
+    }
+
+    async fn notified(&mut self) {
+        self.pending.notified().await;
+    }
+}

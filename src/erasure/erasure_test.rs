@@ -1,0 +1,242 @@
+//! Erasures in clusters of real nodes. `tests/black_box/erasure.rs` checks the files on disk.
+
+use std::ops::ControlFlow;
+
+use serde_json::{Value, json};
+
+use crate::api::test_client::TestServer;
+use crate::node::test_cluster::objects::content;
+use crate::node::test_cluster::{ClusterNode, TestCluster, check, until, wait_until};
+use crate::ports::store::{Family, Store as _};
+
+const SECRET: &str = "s3cret-to-erase";
+
+/// Returns the column families in which a key or value contains [`SECRET`].
+fn traces(node: &ClusterNode) -> Vec<Family> {
+    let has_secret = |bytes: &[u8]| {
+        bytes
+            .windows(SECRET.len())
+            .any(|window| window == SECRET.as_bytes())
+    };
+    let has_trace = |family: &Family| {
+        let mut is_found = false;
+        let mut visit = |key: &[u8], value: &[u8]| {
+            is_found |= has_secret(key) || has_secret(value);
+            ControlFlow::Continue(())
+        };
+        node.disk
+            .store
+            .scan(*family, &[], &[u8::MAX; 32], &mut visit)
+            .unwrap();
+        is_found
+    };
+    Family::ALL.into_iter().filter(has_trace).collect()
+}
+
+/// Starts an erasure and returns the request for its status.
+async fn erase(node: &ClusterNode, query: &str) -> String {
+    let started = node
+        .api(&format!("POST /v1/cluster/erasures?{query}"), &[], "")
+        .await;
+    let id = started.expect(202).json()["id"].take();
+    format!("GET /v1/cluster/erasures/{}", id.as_str().unwrap())
+}
+
+/// Waits until the status contains `text`.
+async fn wait_for_status(node: &ClusterNode, request: &str, text: &str) -> Value {
+    wait_until(&format!("the status contains {text}"), async || {
+        let response = node.api(request, &[], "").await;
+        let body = String::from_utf8_lossy(&response.body);
+        check(body.contains(text), &body).map(|()| response.json())
+    })
+    .await
+}
+
+async fn wait_for_completion(cluster: &TestCluster, request: &str) {
+    for node in cluster.nodes() {
+        wait_for_status(node, request, r#""state":"complete","requested_at""#).await;
+    }
+    for node in cluster.nodes() {
+        assert_eq!(traces(node), [], "{}", node.id);
+    }
+    cluster.converge().await;
+}
+
+async fn read(node: &ClusterNode, path: &str) -> String {
+    let response = node.api(&format!("GET /v1/data/{path}"), &[], "").await;
+    match response.status.as_u16() {
+        404 => "absent".to_owned(),
+        _ => String::from_utf8_lossy(&response.body).into_owned(),
+    }
+}
+
+/// Writes a record of every type under `key`.
+async fn write_all_types(node: &ClusterNode, key: &str, value: &str) {
+    for (method, kind, body) in [
+        ("PUT", "registers", value.to_owned()),
+        ("POST", "counters", json!({"add": 5}).to_string()),
+        ("PUT", "flags", json!({"enabled": true}).to_string()),
+        ("POST", "sets", json!({"add": [value]}).to_string()),
+        ("POST", "maps", json!({"set": {"field": value}}).to_string()),
+    ] {
+        let target = format!("{method} /v1/data/shop/{kind}/{key}");
+        assert!(node.api(&target, &[], &body).await.status.is_success());
+    }
+}
+
+async fn read_all_types(node: &ClusterNode, key: &str) -> Vec<String> {
+    let mut values = Vec::new();
+    for kind in ["registers", "counters", "flags", "sets", "maps"] {
+        values.push(read(node, &format!("shop/{kind}/{key}")).await);
+    }
+    values
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_writes_of_a_partitioned_region_are_erased_and_later_writes_survive() {
+    let cluster = TestCluster::two_regions().start().await;
+    let (eu, us) = (cluster.node("eu-2"), cluster.node("us-1"));
+    cluster.assert_writes_replicate("linked").await;
+    write_all_types(eu, "other", "kept").await;
+    write_all_types(eu, "user-1", SECRET).await;
+    cluster.converge().await;
+    let (absent, other) = (
+        read_all_types(eu, "nobody").await,
+        read_all_types(eu, "other").await,
+    );
+    us.set_partitioned("eu", true).await;
+    for key in ["user-1", "user-2", "user-3"] {
+        write_all_types(us, key, &format!("{SECRET} in us")).await;
+    }
+
+    let status = erase(eu, "namespace=shop&prefix=user-").await;
+    until(async || read_all_types(eu, "user-1").await == absent).await;
+    let pending = wait_for_status(eu, &status, "waiting for region us").await;
+    assert_eq!(pending["regions"][1]["state"], "unconfirmed", "{pending}");
+    write_all_types(eu, "user-2", "new").await;
+    let new = read_all_types(eu, "user-2").await;
+    assert!(cluster.nodes().iter().all(|node| !traces(node).is_empty()));
+
+    us.set_partitioned("eu", false).await;
+    wait_for_completion(&cluster, &status).await;
+    for node in cluster.nodes() {
+        assert_eq!(read_all_types(node, "user-1").await, absent);
+        assert_eq!(read_all_types(node, "user-3").await, absent);
+        assert_eq!(read_all_types(node, "user-2").await, new);
+        assert_eq!(read_all_types(node, "other").await, other);
+    }
+    // The receipt replaces the other records.
+    let is_cleaned_up = |node: &ClusterNode| {
+        let pending = crate::node::wiring::erasure::build(node.handles(), node.coordinator(), None);
+        let pending = pending.records.pending().unwrap();
+        pending.erasures.is_empty() && pending.obsolete.is_empty()
+    };
+    until(async || cluster.nodes().iter().all(is_cleaned_up)).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopped_node_is_named_and_finishes_after_a_restart() {
+    // With five nodes and three replicas, each node stores only some partitions.
+    let mut cluster = TestCluster::builder()
+        .region("us", 5)
+        .partitions(16)
+        .start()
+        .await;
+    for number in 0..20 {
+        let target = format!("PUT /v1/data/acme%2Fshop-{}/registers/{number}", number % 2);
+        cluster[0].write(&target, SECRET).await;
+    }
+    cluster[0]
+        .write("PUT /v1/data/acme2%2Fshop/registers/k", "kept")
+        .await;
+    cluster.converge().await;
+    cluster.stop_node("us-5").await;
+
+    let status = erase(&cluster[0], "namespace=acme%2F&all=true").await;
+    let pending = wait_for_status(&cluster[1], &status, "node us-5 has not reported").await;
+    assert_eq!(
+        (&pending["state"], &pending["deleted_rows"]),
+        (&json!("pending"), &json!(20))
+    );
+    cluster.stop_node("us-1").await;
+    cluster.start_nodes(&["us-1", "us-5"]).await;
+    wait_for_completion(&cluster, &status).await;
+    assert_eq!(read(&cluster[0], "acme2%2Fshop/registers/k").await, "kept");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_versions_and_uploads_are_erased_but_shared_chunks_stay() {
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let us = cluster.node("us-1");
+    let [overwritten, versioned, shared, part] = ["a", "b", "c", "d"].map(|name| content(name, 100_000));
+    us.s3("PUT /photos/k", &[], &overwritten).await.expect(200);
+    us.s3("PUT /photos/k", &[], SECRET).await.expect(200);
+    let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    us.s3("PUT /photos?versioning", &[], versioning).await.expect(200);
+    for (key, bytes) in [("k", &versioned), ("k", &shared), ("copy", &shared)] {
+        us.s3(&format!("PUT /photos/{key}"), &[("x-amz-tagging", "a=b")], bytes)
+            .await
+            .expect(200);
+    }
+    us.s3("DELETE /photos/k", &[], "").await.expect(204);
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let created = text(&us.s3("POST /photos/k?uploads", &[], "").await.expect(200).body);
+    let upload = created.split("UploadId>").nth(1).unwrap().trim_end_matches("</");
+    let target = format!("PUT /photos/k?uploadId={upload}&partNumber=1");
+    us.s3(&target, &[], &part).await.expect(200);
+    let chunks = |node: &ClusterNode| node.chunks().stored().usage().chunks;
+    until(async || cluster.nodes().iter().all(|node| chunks(node) >= 3)).await;
+
+    let status = erase(cluster.node("eu-1"), "namespace=photos&key=k").await;
+    wait_for_completion(&cluster, &status).await;
+    for node in cluster.nodes() {
+        assert_eq!(chunks(node), 1, "{}", node.id);
+        assert!(node.s3("GET /photos/copy", &[], "").await.body == shared);
+        for listing in ["GET /photos?versions", "GET /photos?uploads"] {
+            let listed = text(&node.s3(listing, &[], "").await.expect(200).body);
+            assert!(!listed.contains("<Key>k</Key>"), "{listed}");
+        }
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn erasing_a_namespace_removes_its_idempotency_records_that_hold_values() {
+    let node = TestCluster::single_node().start_isolated().await;
+    let add = async |namespace: &str| {
+        let target = format!("POST /v1/data/{namespace}/counters/k");
+        let response = node
+            .api(&target, &[("idempotency-key", "once")], r#"{"add": 7}"#)
+            .await;
+        response.expect(200).header("idempotent-replayed").to_owned()
+    };
+    assert_eq!([add("shop").await, add("bank").await], ["", ""]);
+    let status = erase(&node, "namespace=shop&all=true").await;
+    wait_for_status(&node, &status, r#""state":"complete","requested_at""#).await;
+    assert_eq!([add("shop").await, add("bank").await], ["", "true"]);
+}
+
+#[tokio::test]
+async fn invalid_requests_start_no_erasure() {
+    let server = TestServer::start().await;
+    for (query, expected) in [
+        ("key=k", "namespace"),
+        ("namespace=_iam&all=true", "namespace"),
+        ("namespace=shop", "exactly one"),
+        ("namespace=shop&key=k&all=true", "exactly one"),
+        ("namespace=shop&prefix=", "prefix"),
+    ] {
+        let response = server.call(&format!("POST /v1/cluster/erasures?{query}")).await;
+        response.problem_containing(400, "invalid_request", expected);
+    }
+    let listed = server.json("GET /v1/cluster/erasures", "").await;
+    assert_eq!(listed, json!({"erasures": [], "next": null}));
+    server
+        .call("GET /v1/cluster/erasures/x")
+        .await
+        .problem(400, "invalid_request");
+    let unknown = format!("GET /v1/cluster/erasures/{}", "0".repeat(20));
+    server.call(&unknown).await.problem(404, "not_found");
+}

@@ -1,0 +1,265 @@
+//! Starts erasures, reports their status, and records each region's cutoff and completion.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::sync::Notify;
+
+use crate::coordinator::replicas::Replicas;
+use crate::coordinator::writer::Writer;
+use crate::erasure::records::ErasureRecords;
+use crate::model::access::Grant;
+use crate::model::erasure::{
+    Erasure, ErasureId, Job, Part, Receipt, RegionProgress, RegionState, RegionStatus, Scope, Stage,
+};
+use crate::model::errors::RegionError;
+use crate::model::ids::RegionId;
+use crate::model::limits;
+use crate::model::partition_set::PartitionScope;
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::ports::entropy::Entropy;
+use crate::storage::NodeChunks;
+use crate::supervision::{Activity, Failure, Next, Worker, external};
+use crate::telemetry::counts::NodeCounters;
+use crate::topology::group_table::GroupTable;
+use crate::wire::erasure::key_of;
+
+/// Maximum number of obsolete records deleted per run, which keeps the transaction small.
+const OBSOLETE_RECORDS_MAX: usize = 256;
+
+/// A pending or completed erasure, as shown to operators.
+#[derive(Debug)]
+pub(crate) struct ErasureView {
+    pub(crate) id: ErasureId,
+    pub(crate) job: Job,
+    /// Whether the erasure has a receipt.
+    pub(crate) is_complete: bool,
+    /// Number of deleted rows.
+    pub(crate) rows: u64,
+    pub(crate) regions: Vec<RegionStatus>,
+}
+
+impl From<(ErasureId, Receipt)> for ErasureView {
+    fn from((id, receipt): (ErasureId, Receipt)) -> Self {
+        let regions = receipt.regions.into_iter().map(|(region, at)| RegionStatus {
+            region,
+            state: RegionState::Complete,
+            completed_at: Some(at),
+            waiting_for: Vec::new(),
+        });
+        Self {
+            id,
+            job: receipt.job,
+            is_complete: true,
+            rows: receipt.rows,
+            regions: regions.collect(),
+        }
+    }
+}
+
+/// Starts and lists erasures.
+pub(crate) struct Erasures {
+    pub(crate) records: Arc<ErasureRecords>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) entropy: Arc<dyn Entropy>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) counters: Arc<NodeCounters>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) writer: Arc<Writer>,
+}
+
+impl Erasures {
+    /// Durably records an erasure of `scope`. The caller must have checked the client's access.
+    pub(crate) async fn request(&self, scope: Scope) -> Result<ErasureView, RegionError> {
+        if !self.records.is_active() {
+            return Err(RegionError::unavailable(
+                "this region is not an active member of the cluster, so nothing was changed: use another region",
+            ));
+        }
+        let vectors = self.writer.settled_vectors().await?;
+        check_limits(&self.records.pending()?.erasures, &scope)?;
+        let (identity, now) = (&self.records.identity, self.clock.now());
+        let job = Job {
+            scope,
+            origin: identity.region,
+            requested_at: now,
+            regions: self.records.writers(),
+        };
+        let id = ErasureId::new(now, self.entropy.next_u64());
+        let mut erasure = Erasure::new(id, job.clone(), identity.partitions);
+        let parts = [
+            Part::Job(job),
+            Part::Cutoff(identity.region, erasure.cutoff_from(identity.region, vectors)),
+            Part::Region(identity.region, self.progress(&erasure)),
+        ];
+        self.records.write(id, &parts, &[]).await?;
+        parts.into_iter().for_each(|part| erasure.add(part));
+        Ok(self.view(&erasure))
+    }
+
+    /// Returns an erasure, or `None` if this region has no record of it.
+    pub(crate) async fn get(&self, id: ErasureId) -> Result<Option<ErasureView>, RegionError> {
+        self.catch_up().await;
+        // Read the receipt last, because it replaces the pending records.
+        let pending = self.records.pending()?.erasures;
+        let pending = pending.iter().find(|erasure| erasure.id == id);
+        let completed = self.records.receipt(id)?.map(ErasureView::from);
+        Ok(completed.or_else(|| pending.map(|erasure| self.view(erasure))))
+    }
+
+    /// Returns up to `limit` erasures after `after` that `admin` may see, oldest first.
+    pub(crate) async fn list(
+        &self,
+        admin: &Grant,
+        after: Option<ErasureId>,
+        limit: usize,
+    ) -> Result<Vec<ErasureView>, RegionError> {
+        self.catch_up().await;
+        let pending = self.records.pending()?.erasures;
+        let pending = pending
+            .iter()
+            .filter(|erasure| Some(erasure.id) > after && erasure.job.is_visible_to(admin));
+        let (records, grant) = (Arc::clone(&self.records), admin.clone());
+        let receipts = self
+            .records
+            .database
+            .blocking
+            .run(move || records.receipts(&grant, after, limit));
+        let receipts = receipts
+            .await
+            .map_err(|error| RegionError::Internal(error.to_string()))??;
+        let completed = receipts.into_iter().map(ErasureView::from);
+        let mut views: Vec<_> = completed
+            .chain(pending.map(|erasure| self.view(erasure)))
+            .collect();
+        views.sort_by_key(|view| view.id);
+        views.dedup_by_key(|view| view.id);
+        views.truncate(limit);
+        Ok(views)
+    }
+
+    /// Applies the region's latest system records. Without a quorum, the local state is used.
+    async fn catch_up(&self) {
+        let scope = PartitionScope::Partition(SYSTEM_PARTITION);
+        let _ = self.replicas.catch_up_with_region(scope).await;
+    }
+
+    fn view(&self, erasure: &Erasure) -> ErasureView {
+        ErasureView {
+            id: erasure.id,
+            job: erasure.job.clone(),
+            is_complete: false,
+            rows: erasure.rows(),
+            regions: erasure.status(&self.records.regions()),
+        }
+    }
+
+    fn progress(&self, erasure: &Erasure) -> RegionProgress {
+        let nodes = self.records.nodes();
+        let is_complete = erasure.have_reached(&nodes, Stage::Compacted);
+        let recorded = erasure.regions.get(&self.records.identity.region);
+        RegionProgress {
+            confirmed_at: recorded.map_or_else(|| self.clock.now(), |recorded| recorded.confirmed_at),
+            nodes,
+            completed_at: is_complete.then(|| self.clock.now()),
+        }
+    }
+
+    /// Writes the records that this region owes for an erasure.
+    async fn advance(&self, erasure: &Erasure) -> Result<(), RegionError> {
+        let (local, members) = (self.records.identity.region, self.records.regions());
+        let is_executor = erasure.executor(&members) == Some(local);
+        if let Some(receipt) = erasure.receipt(&members).filter(|_| is_executor) {
+            let job = key_of(erasure.id, &Part::Job(erasure.job.clone()));
+            self.records
+                .write(erasure.id, &[Part::Receipt(receipt)], &[job])
+                .await?;
+            tracing::info!(region = %local, erasure = %erasure.id, "completed an erasure in all regions");
+            return Ok(());
+        }
+        let mut parts = Vec::new();
+        // The writes of a region that has left the cluster are final, so the executor has them all.
+        let is_owed = |region: &RegionId| *region == local || (is_executor && !members.contains(region));
+        let owed: Vec<RegionId> = erasure.unconfirmed().filter(is_owed).collect();
+        for region in owed {
+            let vectors = self.writer.settled_vectors().await?;
+            parts.push(Part::Cutoff(region, erasure.cutoff_from(region, vectors)));
+        }
+        let (recorded, progress) = (erasure.regions.get(&local), self.progress(erasure));
+        if recorded.is_none_or(|recorded| recorded.completed_at.is_none() && *recorded != progress) {
+            parts.push(Part::Region(local, progress));
+        }
+        match parts.is_empty() {
+            true => Ok(()),
+            false => self.records.write(erasure.id, &parts, &[]).await,
+        }
+    }
+
+    fn publish(&self, pending: &[Erasure]) {
+        // Chunks are swept only after all regions have confirmed.
+        let is_confirmed = |erasure: &Erasure| erasure.unconfirmed().next().is_none();
+        self.chunks.sweeps.set_erasing(pending.iter().any(is_confirmed));
+        let (counts, now) = (&self.counters.erasures, self.clock.now());
+        let ages = pending
+            .iter()
+            .map(|erasure| now.millis_since(erasure.job.requested_at));
+        counts
+            .oldest_age_ms
+            .store(ages.max().unwrap_or(0), Ordering::Relaxed);
+        counts.pending.store(pending.len() as u64, Ordering::Relaxed);
+    }
+}
+
+fn check_limits(pending: &[Erasure], scope: &Scope) -> Result<(), RegionError> {
+    let tenant = scope.namespace.whole_tenant();
+    let is_of_tenant =
+        |erasure: &&Erasure| tenant.is_some() && erasure.job.scope.namespace.whole_tenant() == tenant;
+    let (holder, limit) =
+        if pending.iter().filter(is_of_tenant).count() >= limits::TENANT_ERASURES_PENDING_MAX {
+            ("tenant", limits::TENANT_ERASURES_PENDING_MAX)
+        } else if pending.len() >= limits::ERASURES_PENDING_MAX {
+            ("cluster", limits::ERASURES_PENDING_MAX)
+        } else {
+            return Ok(());
+        };
+    Err(RegionError::Conflict(format!(
+        "the {holder} has reached its limit of {limit} pending erasures, so nothing was changed: run \
+         `atoll erase list` to see what they are waiting for, and try again when one has completed"
+    )))
+}
+
+/// Polls for pending erasures. The leader of the system partition also writes the region's records.
+#[derive(Clone)]
+pub(super) struct JobWorker {
+    pub(super) erasures: Arc<Erasures>,
+    /// Wakes the other workers while an erasure is pending.
+    pub(super) workers: [Arc<Notify>; 2],
+}
+
+impl Worker for JobWorker {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let erasures = &self.erasures;
+        // Store failures have their own health checks.
+        let mut pending = erasures.records.pending().map_err(external)?;
+        erasures.publish(&pending.erasures);
+        if !erasures.records.is_active() {
+            return Ok(Next::Scheduled);
+        }
+        let mut result = Ok(());
+        if erasures.groups.leads(SYSTEM_PARTITION) {
+            for erasure in &pending.erasures {
+                result = result.and(erasures.advance(erasure).await);
+            }
+            pending.obsolete.truncate(OBSOLETE_RECORDS_MAX);
+            if !pending.obsolete.is_empty() {
+                result = result.and(erasures.records.delete(&pending.obsolete).await);
+            }
+        }
+        if !pending.erasures.is_empty() {
+            self.workers.iter().for_each(|worker| worker.notify_one());
+        }
+        result.map(|()| Next::Scheduled).map_err(external)
+    }
+}

@@ -1,0 +1,374 @@
+//! Removes the values that an erasure has deleted from this node's logs, chunks and files.
+//!
+//! The node is cleared twice. After the first round, it can no longer send the values to another
+//! node, but it may still receive them in a snapshot. The second round starts when every node of
+//! the region has been cleared, so nothing can bring the values back after the compaction.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::coordinator::replicas::Replicas;
+use crate::erasure::records::ErasureRecords;
+use crate::model::chunk::{ChunkId, ChunkOwner};
+use crate::model::erasure::{Erasure, ErasureId, Keys, NodeProgress, Part, Scope, Stage, Vectors};
+use crate::model::ids::{Namespace, PartitionId};
+use crate::model::partition_set::PartitionScope;
+use crate::model::raft::RaftIndex;
+use crate::objects::Sweeper;
+use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
+use crate::ports::error_chain;
+use crate::ports::store::{Durability, Store, commit};
+use crate::region::LogPurger;
+use crate::storage::NodeChunks;
+use crate::storage::partition::{
+    discard_staged_snapshot, erasable_conflicts, erasable_outcomes, erasable_rows, has_logged,
+    has_raft_entries, has_staged, read_position,
+};
+use crate::supervision::{Activity, Failure, Next, Worker, external};
+use crate::topology::group_table::GroupTable;
+use crate::wire::keys::conflict_log::ConflictLogKey;
+use crate::wire::keys::row::{KeyRange, RowKey};
+use crate::wire::keys::staging::Staged;
+
+/// Maximum wait for a replica to catch up with its leader, which shows that its staged snapshot was
+/// abandoned.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// `None` if a step is finished, or else a description of the condition that it is waiting for.
+type Blocker = Option<String>;
+
+/// The in-memory progress of one round. A restart repeats the round.
+#[derive(Clone, Default)]
+struct Round {
+    /// Whether the conflict log has been cleaned while the deletes were outstanding.
+    has_hidden_conflicts: bool,
+    /// Each partition's Raft index at a time when its rows had no erased values.
+    raft_indexes: Option<BTreeMap<PartitionId, RaftIndex>>,
+    is_cleared: bool,
+    /// Unreferenced chunks that have not been removed yet.
+    chunks: Option<BTreeSet<ChunkId>>,
+}
+
+/// Purges deleted values from one node.
+pub(crate) struct Purger {
+    pub(crate) records: Arc<ErasureRecords>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) sweeper: Arc<Sweeper>,
+    /// Indexed by partition ID.
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    /// `None` in a single-node region.
+    pub(crate) raft_logs: Option<LogPurger>,
+}
+
+impl Purger {
+    fn store(&self) -> &dyn Store {
+        self.records.database.store.as_ref()
+    }
+
+    /// Advances an erasure as far as possible. Returns `true` if only the compaction remains.
+    async fn advance(&self, erasure: &Erasure, round: &mut Round) -> Result<bool, Failure> {
+        let Some(barriers) = erasure.barriers() else {
+            // An unreachable region can delay the barriers for days.
+            if !round.has_hidden_conflicts {
+                self.clear_conflicts(&erasure.job.scope).await?;
+                round.has_hidden_conflicts = true;
+            }
+            return Ok(false);
+        };
+        let stage = erasure.stage(self.records.identity.node);
+        if stage == Stage::Cleared && !erasure.have_reached(&self.records.nodes(), Stage::Cleared) {
+            return Ok(false);
+        }
+        let mut blocker = self.clear(erasure, &barriers, round).await?;
+        if blocker.is_none() && stage == Stage::Started {
+            self.report(erasure, Stage::Cleared, "clearing the logs").await?;
+            return Ok(false);
+        }
+        let owners = self.chunk_owners(&erasure.job.scope).await?;
+        if blocker.is_none()
+            && !self
+                .sweeper
+                .remove_unreferenced(&owners, &mut round.chunks)
+                .await?
+        {
+            blocker = Some("removing unreferenced chunks that are no longer in use".to_owned());
+        }
+        let detail = blocker.as_deref().unwrap_or("compacting the files");
+        self.report(erasure, stage, detail).await?;
+        Ok(blocker.is_none())
+    }
+
+    /// Removes the erased values from everything that the store can still read.
+    async fn clear(
+        &self,
+        erasure: &Erasure,
+        barriers: &Vectors,
+        round: &mut Round,
+    ) -> Result<Blocker, Failure> {
+        if round.is_cleared {
+            return Ok(None);
+        }
+        if let Some(blocker) = self.check_partitions(barriers).await? {
+            return Ok(Some(blocker));
+        }
+        if round.raft_indexes.is_none() {
+            if !self.clear_outcomes(erasure).await? {
+                return Ok(Some("removing idempotency records".to_owned()));
+            }
+            round.raft_indexes = Some(self.verify_rows(erasure).await?);
+        }
+        let mut has_entries = false;
+        for (&partition, &index) in round.raft_indexes.iter().flatten() {
+            let group = self.groups.layout().group_of(partition);
+            if let Some(logs) = &self.raft_logs
+                && has_raft_entries(self.store(), group, index)?
+            {
+                logs.purge_through(partition, index);
+                has_entries = true;
+            }
+        }
+        if has_entries {
+            let blocker = "truncating the Raft log, which needs all nodes of the region";
+            return Ok(Some(blocker.to_owned()));
+        }
+        self.clear_conflicts(&erasure.job.scope).await?;
+        round.is_cleared = true;
+        Ok(None)
+    }
+
+    /// Checks that the partitions have applied their barriers, and have no older log entries and no
+    /// staged data. Log retention and resync clean up on their own schedules.
+    async fn check_partitions(&self, barriers: &Vectors) -> Result<Blocker, Failure> {
+        if self.replicas.is_resyncing() {
+            return Ok(Some("waiting for a resync to finish".to_owned()));
+        }
+        for (&partition, barrier) in barriers {
+            let applied = read_position(self.store(), partition)?.vector;
+            let is_stored = self.groups.holds(partition) || !applied.is_empty();
+            let blocker = if is_stored && !applied.covers_all(barrier) {
+                "waiting for the deletes to arrive"
+            } else if has_logged(self.store(), partition, barrier)? {
+                "waiting for all regions to acknowledge the replication log"
+            } else if has_staged(self.store(), partition, Staged::Rows)?
+                || !self.clear_snapshot(partition).await?
+            {
+                "waiting for a resync or a snapshot transfer to finish"
+            } else {
+                continue;
+            };
+            return Ok(Some(blocker.to_owned()));
+        }
+        Ok(None)
+    }
+
+    /// Discards the remains of an abandoned snapshot transfer. Returns whether nothing is staged.
+    async fn clear_snapshot(&self, partition: PartitionId) -> Result<bool, Failure> {
+        if !has_staged(self.store(), partition, Staged::Snapshot)? {
+            return Ok(true);
+        }
+        let _exclusive = self.handles[usize::from(partition.0)].lock_staging().await;
+        let caught_up = self
+            .replicas
+            .catch_up_with_region(PartitionScope::Partition(partition));
+        if self.groups.holds(partition) && matches!(timeout(CATCH_UP_TIMEOUT, caught_up).await, Ok(Ok(()))) {
+            let set = discard_staged_snapshot(self.store(), partition)?;
+            commit(
+                self.records.database.committer.as_ref(),
+                set,
+                Durability::Deferred,
+            )
+            .await?;
+        }
+        Ok(!has_staged(self.store(), partition, Staged::Snapshot)?)
+    }
+
+    /// Fails if a local row still has an erased value, which means that the replica has diverged.
+    /// Otherwise returns the Raft index of each partition that has one.
+    async fn verify_rows(&self, erasure: &Erasure) -> Result<BTreeMap<PartitionId, RaftIndex>, Failure> {
+        let mut indexes = BTreeMap::new();
+        for &partition in &erasure.partitions {
+            let mut rest = Some(RowKey::partition_range(partition));
+            while let Some(range) = rest.take() {
+                let (scope, cutoff) = (
+                    erasure.job.scope.clone(),
+                    erasure.cutoff(partition, &erasure.job.regions),
+                );
+                let find = move |store: &dyn Store| erasable_rows(store, &range, &scope, &cutoff);
+                let rows;
+                (rows, rest) = self.records.database.run(find).await??;
+                if !rows.is_empty() {
+                    return Err(format!(
+                        "partition {partition} still has erased rows: run `atoll scrub --now`"
+                    )
+                    .into());
+                }
+            }
+            let last = read_position(self.store(), partition)?.last;
+            indexes.extend(last.map(|last| (partition, last.index)));
+        }
+        Ok(indexes)
+    }
+
+    /// Requests the removal of idempotency records that hold erased values, and returns whether none
+    /// remain. A record does not name its key, so this applies only if all keys are erased.
+    async fn clear_outcomes(&self, erasure: &Erasure) -> Result<bool, Failure> {
+        let (job, mut is_clear) = (&erasure.job, true);
+        for &partition in erasure.partitions.iter().filter(|_| job.scope.keys == Keys::All) {
+            let confirmed = erasure.regions.get(&self.records.identity.region);
+            let (namespace, until) = (
+                job.scope.namespace.clone(),
+                confirmed.map_or(job.requested_at, |region| region.confirmed_at),
+            );
+            let find = move |store: &dyn Store| erasable_outcomes(store, partition, &namespace, until);
+            let outcomes = self.records.database.run(find).await??;
+            is_clear &= outcomes.is_empty();
+            if !outcomes.is_empty() && self.groups.leads(partition) {
+                let message = PartitionMessage::Maintain(Maintenance::PurgeOutcomes(outcomes), None);
+                self.handles[usize::from(partition.0)].send(message);
+            }
+        }
+        Ok(is_clear)
+    }
+
+    async fn clear_conflicts(&self, scope: &Scope) -> Result<(), Failure> {
+        let (database, mut rest) = (&self.records.database, Some(ConflictLogKey::full_range()));
+        while let Some(range) = rest.take() {
+            let scope = scope.clone();
+            let find = move |store: &dyn Store| erasable_conflicts(store, &range, &scope);
+            let deletions;
+            (deletions, rest) = database.run(find).await??;
+            if !deletions.is_empty() {
+                commit(database.committer.as_ref(), deletions, Durability::Deferred).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns every owner that the scope's chunks may have been charged to. The owner depends on
+    /// the quotas at the time of each upload.
+    async fn chunk_owners(&self, scope: &Scope) -> Result<BTreeSet<ChunkOwner>, Failure> {
+        let owners_of = |namespace: &Namespace| {
+            let tenant = namespace.whole_tenant();
+            let shared = tenant.as_ref().map(ChunkOwner::for_namespace).unwrap_or_default();
+            [ChunkOwner::for_namespace(namespace), shared]
+        };
+        if !scope.namespace.is_whole_tenant() {
+            return Ok(owners_of(&scope.namespace).into());
+        }
+        // The names of a tenant's dropped buckets are unknown, so exclude the other owners instead.
+        let mut owners = self.sweeper.owners().await?;
+        let mut others = self.namespaces.configured();
+        others.retain(|namespace| !scope.namespace.covers(namespace));
+        for owner in others.iter().flat_map(owners_of) {
+            owners.remove(&owner);
+        }
+        Ok(owners)
+    }
+
+    /// Rewrites the files once for all of `erasures`, and records their completion on this node.
+    async fn compact(&self, erasures: &[&Erasure]) -> Result<(), Failure> {
+        let partitions = || {
+            erasures
+                .iter()
+                .flat_map(|erasure| erasure.partitions.iter().copied())
+        };
+        let (Some(first), Some(last)) = (partitions().min(), partitions().max()) else {
+            return Ok(());
+        };
+        let rows = KeyRange {
+            from: RowKey::partition_range(first).from,
+            to: RowKey::partition_range(last).to,
+        };
+        self.chunks.stored().shred().await?;
+        self.records
+            .database
+            .run(move |store| store.shred(&rows))
+            .await??;
+        for erasure in erasures {
+            self.report(erasure, Stage::Compacted, "complete").await?;
+        }
+        Ok(())
+    }
+
+    /// Records this node's progress if it has changed.
+    async fn report(&self, erasure: &Erasure, stage: Stage, detail: &str) -> Result<(), Failure> {
+        let (node, detail) = (self.records.identity.node, detail.to_owned());
+        let progress = NodeProgress { stage, detail };
+        if erasure.nodes.get(&node) != Some(&progress) {
+            let parts = [Part::Node(node, progress)];
+            self.records.write(erasure.id, &parts, &[]).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes a failure visible in the erasure's status, if the store still accepts writes.
+    async fn report_failure(&self, erasure: &Erasure, failure: &Failure) {
+        let detail = format!("failed and will retry: {}", error_chain(&**failure));
+        let stage = erasure.stage(self.records.identity.node);
+        let _ = self.report(erasure, stage, &detail).await;
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct PurgeWorker {
+    purger: Arc<Purger>,
+    /// Notified while an erasure is pending.
+    pending: Arc<Notify>,
+    rounds: BTreeMap<(ErasureId, Stage), Round>,
+}
+
+impl PurgeWorker {
+    pub(super) fn new(purger: Purger, pending: Arc<Notify>) -> Self {
+        Self {
+            purger: Arc::new(purger),
+            pending,
+            rounds: BTreeMap::new(),
+        }
+    }
+}
+
+impl Worker for PurgeWorker {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let (purger, mut rounds) = (&self.purger, std::mem::take(&mut self.rounds));
+        let pending = purger.records.pending().map_err(external)?;
+        let (mut ready, mut result) = (Vec::new(), Ok(()));
+        for erasure in &pending.erasures {
+            let key = (erasure.id, erasure.stage(purger.records.identity.node));
+            if key.1 == Stage::Compacted {
+                continue;
+            }
+            let mut round = rounds.remove(&key).unwrap_or_default();
+            match Box::pin(purger.advance(erasure, &mut round)).await {
+                Ok(is_ready) => {
+                    ready.extend(is_ready.then_some(erasure));
+                    self.rounds.insert(key, round);
+                }
+                Err(failure) => {
+                    purger.report_failure(erasure, &failure).await;
+                    result = Err(failure);
+                }
+            }
+        }
+        if let Err(failure) = purger.compact(&ready).await {
+            // Repeat the rounds, because reopening the store may have undone their deferred writes.
+            self.rounds.clear();
+            for erasure in ready {
+                purger.report_failure(erasure, &failure).await;
+            }
+            result = Err(failure);
+        }
+        result.map(|()| Next::Scheduled).map_err(external)
+    }
+
+    async fn notified(&mut self) {
+        self.pending.notified().await;
+    }
+}

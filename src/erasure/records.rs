@@ -1,0 +1,194 @@
+//! Reads and writes the system records of erasures.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use crate::coordinator::iam::IamRecords;
+use crate::model::access::Grant;
+use crate::model::change::Content;
+use crate::model::erasure::{Erasure, ErasureId, Part, Receipt};
+use crate::model::errors::RegionError;
+use crate::model::ids::{Key, Namespace, NodeId, RegionId};
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::record::RecordType;
+use crate::model::region_list::MemberState;
+use crate::model::request::{Operation, Precondition, WriteRequest};
+use crate::model::rows::Row;
+use crate::model::workspace::RowSource as _;
+use crate::ports::store::Family;
+use crate::region::Router;
+use crate::storage::Database;
+use crate::storage::partition::{ReadError, StoredRows, scan};
+use crate::topology::identity::NodeIdentity;
+use crate::topology::peer_regions::PeerRegions;
+use crate::wire::erasure::{self, PENDING_PREFIX, RECEIPT_PREFIX};
+use crate::wire::keys::names::{Listing, NameKey};
+
+/// The records of pending erasures.
+#[derive(Default)]
+pub(super) struct Pending {
+    /// The erasures, oldest first.
+    pub(super) erasures: Vec<Erasure>,
+    /// Keys of the parts that belong to completed erasures.
+    pub(super) obsolete: Vec<Key>,
+}
+
+/// Access to the state of erasures, and to the members that must complete them.
+pub(crate) struct ErasureRecords {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) database: Database,
+    pub(crate) peers: Arc<PeerRegions>,
+    /// `None` in a single-node region.
+    pub(crate) router: Option<Arc<Router>>,
+    pub(crate) iam: Arc<IamRecords>,
+}
+
+impl ErasureRecords {
+    /// Returns the regions that must complete erasures. A region that is being evicted counts until
+    /// it is removed, because its last writes may still be on their way.
+    pub(super) fn regions(&self) -> BTreeSet<RegionId> {
+        let list = self.peers.list();
+        let leaving = list.changing().map(|entry| entry.id);
+        list.linked().chain(leaving).collect()
+    }
+
+    /// Returns the regions that may have accepted writes, which excludes joining regions.
+    pub(super) fn writers(&self) -> BTreeSet<RegionId> {
+        let mut regions = self.regions();
+        regions.retain(|region| self.peers.list().state(region) != Some(MemberState::Joining));
+        regions
+    }
+
+    /// Returns whether this region can write records, which it cannot while it joins or leaves.
+    pub(super) fn is_active(&self) -> bool {
+        self.peers.local_state() == Some(MemberState::Active)
+    }
+
+    /// Returns the members of this region.
+    pub(super) fn nodes(&self) -> BTreeSet<NodeId> {
+        match &self.router {
+            Some(router) => router.region_nodes().into_iter().collect(),
+            None => [self.identity.node].into(),
+        }
+    }
+
+    /// Reads the pending erasures from this node's replica.
+    pub(super) fn pending(&self) -> Result<Pending, ReadError> {
+        let mut pending = Pending::default();
+        for (id, part) in self.read(PENDING_PREFIX, None, usize::MAX, |_| true)? {
+            let current = pending.erasures.last_mut().filter(|erasure| erasure.id == id);
+            match (part, current) {
+                (Part::Job(job), _) => pending
+                    .erasures
+                    .push(Erasure::new(id, job, self.identity.partitions)),
+                (part, Some(erasure)) => erasure.add(part),
+                (part, None) => pending.obsolete.push(erasure::key_of(id, &part)),
+            }
+        }
+        Ok(pending)
+    }
+
+    /// Reads up to `limit` receipts after `after` that `admin` may see, oldest first.
+    pub(super) fn receipts(
+        &self,
+        admin: &Grant,
+        after: Option<ErasureId>,
+        limit: usize,
+    ) -> Result<Vec<(ErasureId, Receipt)>, ReadError> {
+        let after = after.map(|id| format!("{RECEIPT_PREFIX}{id}"));
+        let is_visible =
+            |part: &Part| matches!(part, Part::Receipt(receipt) if receipt.job.is_visible_to(admin));
+        let parts = self.read(RECEIPT_PREFIX, after.as_deref(), limit, is_visible)?;
+        Ok(parts.into_iter().filter_map(as_receipt).collect())
+    }
+
+    pub(super) fn receipt(&self, id: ErasureId) -> Result<Option<(ErasureId, Receipt)>, ReadError> {
+        let parts = self.read(&format!("{RECEIPT_PREFIX}{id}"), None, 1, |_| true)?;
+        Ok(parts.into_iter().find_map(as_receipt))
+    }
+
+    fn read(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+        limit: usize,
+        filter: impl Fn(&Part) -> bool,
+    ) -> Result<Vec<(ErasureId, Part)>, ReadError> {
+        let (store, partition) = (self.database.store.as_ref(), SYSTEM_PARTITION);
+        let range = NameKey::range(&Listing {
+            namespace: &Namespace::iam(),
+            record_type: RecordType::Register,
+            is_hidden: false,
+            prefix,
+            after,
+        });
+        let mut parts = Vec::new();
+        scan(store, Family::Names, &range, |key, _| {
+            if let Some(Row::Register(row)) =
+                (StoredRows { store, partition }).row(&NameKey::decode(key)?.0.row())?
+                && let Some(content) = row
+                    .versions()
+                    .iter()
+                    .rev()
+                    .find_map(|version| version.content.as_ref())
+            {
+                parts.extend(Some(erasure::decode(&content.payload)?).filter(|(_, part)| filter(part)));
+            }
+            Ok(match parts.len() < limit {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            })
+        })?;
+        Ok(parts)
+    }
+
+    /// Atomically writes `parts` and deletes the records in `deleted`.
+    pub(super) async fn write(
+        &self,
+        id: ErasureId,
+        parts: &[Part],
+        deleted: &[Key],
+    ) -> Result<(), RegionError> {
+        let puts = parts.iter().map(|part| {
+            let content = Content {
+                content_type: "application/octet-stream".to_owned(),
+                payload: erasure::encode(id, part),
+                expires_at: None,
+            };
+            // A cutoff must never move, or it would cover writes that were promised to survive.
+            let precondition = match part {
+                Part::Job(_) | Part::Cutoff(..) => Precondition::Absent,
+                _ => Precondition::None,
+            };
+            let operation = Operation::PutRegister {
+                content,
+                context: None,
+            };
+            WriteRequest::new(
+                Namespace::iam(),
+                erasure::key_of(id, part),
+                precondition,
+                operation,
+            )
+        });
+        let writes = puts.chain(deleted.iter().map(delete)).collect();
+        self.iam.write_all(writes).await
+    }
+
+    pub(super) async fn delete(&self, keys: &[Key]) -> Result<(), RegionError> {
+        self.iam.write_all(keys.iter().map(delete).collect()).await
+    }
+}
+
+fn delete(key: &Key) -> WriteRequest {
+    let operation = Operation::DeleteRegister { context: None };
+    WriteRequest::new(Namespace::iam(), key.clone(), Precondition::None, operation)
+}
+
+fn as_receipt((id, part): (ErasureId, Part)) -> Option<(ErasureId, Receipt)> {
+    match part {
+        Part::Receipt(receipt) => Some((id, receipt)),
+        _ => None,
+    }
+}

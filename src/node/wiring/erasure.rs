@@ -1,0 +1,62 @@
+//! Constructs the erasure service and its workers.
+
+use std::sync::Arc;
+
+use crate::erasure::{self, Deleter, ErasureRecords, Erasures, Purger};
+use crate::node::wiring::coordinator::Coordinator;
+use crate::node::wiring::handles::Handles;
+use crate::objects::Sweeper;
+use crate::partition::PartitionHandle;
+use crate::region::RaftHandles;
+use crate::supervision::Supervisor;
+
+/// Builds the service that starts and lists erasures.
+pub(crate) fn build(node: &Handles, coordinator: &Coordinator, raft: Option<&RaftHandles>) -> Arc<Erasures> {
+    let records = ErasureRecords {
+        identity: node.identity,
+        database: node.database.clone(),
+        peers: Arc::clone(&node.peers),
+        router: raft.map(|raft| Arc::clone(&raft.router)),
+        iam: Arc::clone(&coordinator.iam),
+    };
+    Arc::new(Erasures {
+        records: Arc::new(records),
+        clock: Arc::clone(&node.clock),
+        entropy: Arc::clone(&node.entropy),
+        groups: Arc::clone(&node.groups),
+        chunks: Arc::clone(&node.chunks),
+        counters: Arc::clone(&node.counters),
+        replicas: Arc::clone(&coordinator.replicas),
+        writer: Arc::clone(&coordinator.writer),
+    })
+}
+
+/// The dependencies of the workers, other than the node's handles and the coordinator.
+pub(crate) struct ErasureParts {
+    pub(crate) erasures: Arc<Erasures>,
+    pub(crate) sweeper: Arc<Sweeper>,
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    pub(crate) raft: Option<RaftHandles>,
+}
+
+/// Starts the workers under `supervisor`.
+pub(crate) fn start(node: &Handles, coordinator: &Coordinator, parts: ErasureParts, supervisor: &Supervisor) {
+    let deleter = Deleter {
+        records: Arc::clone(&parts.erasures.records),
+        groups: Arc::clone(&node.groups),
+        counters: Arc::clone(&node.counters),
+        admitter: Arc::clone(&coordinator.admitter),
+        handles: Arc::clone(&parts.handles),
+    };
+    let purger = Purger {
+        records: Arc::clone(&parts.erasures.records),
+        groups: Arc::clone(&node.groups),
+        namespaces: Arc::clone(&node.namespaces),
+        chunks: Arc::clone(&node.chunks),
+        replicas: Arc::clone(&coordinator.replicas),
+        sweeper: parts.sweeper,
+        handles: parts.handles,
+        raft_logs: parts.raft.map(|raft| raft.logs),
+    };
+    erasure::start(parts.erasures, deleter, purger, supervisor);
+}

@@ -1,0 +1,179 @@
+//! Finds the stored data that an erasure has to remove (decision 0071). All functions block on disk
+//! I/O.
+
+use std::ops::ControlFlow;
+
+use crate::model::consensus::GroupId;
+use crate::model::entry::AgedOutcome;
+use crate::model::erasure::Scope;
+use crate::model::hlc::WallTime;
+use crate::model::ids::{Namespace, PartitionId};
+use crate::model::limits;
+use crate::model::raft::RaftIndex;
+use crate::model::record::RowId;
+use crate::model::request::WriteEffect;
+use crate::model::vector::{Dot, VersionVector};
+use crate::ports::store::{Family, Store, WriteSet};
+use crate::storage::partition::log::commits_from;
+use crate::storage::partition::rows::{ReadError, scan};
+use crate::storage::partition::staged::{SnapshotError, read_progress, remove_staged};
+use crate::wire::idempotency::decode_record;
+use crate::wire::keys::conflict_log::ConflictLogKey;
+use crate::wire::keys::idempotency::OutcomeKey;
+use crate::wire::keys::raft::RaftEntryKey;
+use crate::wire::keys::row::{KeyRange, RowKey};
+use crate::wire::keys::staging::{self, Staged};
+use crate::wire::values::{decode_conflict_log_entry, decode_row};
+
+/// Maximum number of keys read in one step, which bounds the time that a step blocks.
+const STEP_KEYS_MAX: usize = 10_000;
+/// Maximum number of deletions per step. A write of this size is accepted on a full disk if it
+/// only affects the conflict log.
+const STEP_DELETIONS_MAX: usize = 256;
+/// Size of the found rows at which a step ends. Deleting the rows reads all of them into one entry.
+const STEP_BYTES: usize = 256 * 1024;
+
+/// Returns the next rows in `range` that have values to erase, and the rest of the range, if any.
+/// The rows belong to one namespace and fit into one transaction.
+pub fn erasable_rows(
+    store: &dyn Store,
+    range: &KeyRange,
+    scope: &Scope,
+    cutoff: &VersionVector,
+) -> Result<(Vec<RowId>, Option<KeyRange>), ReadError> {
+    let (mut found, mut keys, mut bytes, mut next) = (Vec::<RowId>::new(), 0, 0, None);
+    scan(store, Family::Rows, range, |key, value| {
+        let RowKey { partition, row } = RowKey::decode(key)?;
+        let namespace = &row.record.namespace;
+        if !scope.namespace.covers(namespace) {
+            next = Some(RowKey::namespace_range(partition, namespace).to);
+            return Ok(ControlFlow::Break(()));
+        }
+        let is_full = keys >= STEP_KEYS_MAX || found.len() >= STEP_DELETIONS_MAX || bytes >= STEP_BYTES;
+        if is_full
+            || found
+                .first()
+                .is_some_and(|first| first.record.namespace != *namespace)
+        {
+            next = Some(key.to_vec());
+            return Ok(ControlFlow::Break(()));
+        }
+        keys += 1;
+        if scope.covers(&row.record) {
+            let stored = decode_row(row.record.record_type, value)?;
+            if stored.has_erased_values(row.sub_key.as_ref(), cutoff) {
+                bytes += key.len() + value.len();
+                found.push(row);
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok((found, rest_of(range, next)))
+}
+
+/// Returns the deletions of the next conflict log entries in `range` that are in the scope, and the
+/// rest of the range, if any. Start with [`ConflictLogKey::full_range`].
+pub fn erasable_conflicts(
+    store: &dyn Store,
+    range: &KeyRange,
+    scope: &Scope,
+) -> Result<(WriteSet, Option<KeyRange>), ReadError> {
+    let (mut set, mut keys, mut deletions, mut next) = (WriteSet::new(), 0, 0, None);
+    scan(store, Family::ConflictLog, range, |key, value| {
+        if keys >= STEP_KEYS_MAX || deletions >= STEP_DELETIONS_MAX {
+            next = Some(key.to_vec());
+            return Ok(ControlFlow::Break(()));
+        }
+        keys += 1;
+        if scope.covers(&decode_conflict_log_entry(value)?.record) {
+            set.delete(Family::ConflictLog, &ConflictLogKey::decode(key)?.encode());
+            deletions += 1;
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok((set, rest_of(range, next)))
+}
+
+/// Returns a batch of a partition's idempotency records that hold the value of a counter, belong to
+/// `namespace`, and were created no later than `until`.
+pub fn erasable_outcomes(
+    store: &dyn Store,
+    partition: PartitionId,
+    namespace: &Namespace,
+    until: WallTime,
+) -> Result<Vec<AgedOutcome>, ReadError> {
+    let mut found = Vec::new();
+    scan(
+        store,
+        Family::Idempotency,
+        &OutcomeKey::range(partition),
+        |key, value| {
+            let scope = OutcomeKey::decode(key)?.scope;
+            if namespace.covers(&scope.namespace) {
+                let record = decode_record(value)?;
+                let mut results = record.outcome.iter().flatten();
+                if record.at <= until
+                    && results.any(|result| matches!(result.effect, WriteEffect::Counter { .. }))
+                {
+                    found.push((record.at, scope));
+                }
+            }
+            Ok(match found.len() < limits::IDEMPOTENCY_SWEEP_MAX {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            })
+        },
+    )?;
+    Ok(found)
+}
+
+fn rest_of(range: &KeyRange, next: Option<Vec<u8>>) -> Option<KeyRange> {
+    let to = range.to.clone();
+    next.map(|from| KeyRange { from, to })
+}
+
+/// Returns whether a partition's log still has a commit that `vector` covers.
+pub fn has_logged(
+    store: &dyn Store,
+    partition: PartitionId,
+    vector: &VersionVector,
+) -> Result<bool, ReadError> {
+    let mut is_logged = false;
+    for last in vector.iter() {
+        commits_from(store, partition, Dot { seq: 0, ..last }, |oldest| {
+            is_logged |= oldest.header.first_seq <= last.seq;
+            ControlFlow::Break(())
+        })?;
+    }
+    Ok(is_logged)
+}
+
+/// Returns whether a group's Raft log still has an entry at or before `index`.
+pub fn has_raft_entries(store: &dyn Store, group: GroupId, index: RaftIndex) -> Result<bool, ReadError> {
+    let range = RaftEntryKey::range(group, RaftIndex(0), RaftIndex(index.0 + 1));
+    has_keys(store, Family::Raft, &range)
+}
+
+/// Returns whether a partition has staged data from a transfer of the given kind.
+pub fn has_staged(store: &dyn Store, partition: PartitionId, staged: Staged) -> Result<bool, ReadError> {
+    has_keys(store, Family::Staging, &staging::staged_range(partition, staged))
+}
+
+/// Returns a write set that discards a partition's staged snapshot. The set is empty if the
+/// snapshot is being installed. The caller must have exclusive access to the staged snapshot.
+pub fn discard_staged_snapshot(store: &dyn Store, partition: PartitionId) -> Result<WriteSet, SnapshotError> {
+    let mut set = WriteSet::new();
+    if !read_progress(store, partition)?.is_some_and(|progress| progress.is_installing) {
+        remove_staged(&mut set, partition, Staged::Snapshot);
+    }
+    Ok(set)
+}
+
+fn has_keys(store: &dyn Store, family: Family, range: &KeyRange) -> Result<bool, ReadError> {
+    let mut has_keys = false;
+    scan(store, family, range, |_, _| {
+        has_keys = true;
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(has_keys)
+}

@@ -29,6 +29,8 @@ mod config;
 mod conflicts;
 mod departure;
 mod digest;
+mod erase;
+mod export;
 mod health;
 mod key;
 mod keys;
@@ -115,8 +117,13 @@ pub(crate) enum ClientCommand {
     Object(object::ObjectArgs),
     /// Create, list and delete buckets, and configure versioning
     Bucket(bucket::BucketArgs),
-    /// Load records from a file or a pipe into registers
+    /// Load records from a file or a pipe
     Load(load::LoadArgs),
+    /// Print the records of a namespace as JSON Lines that `load` reads
+    Export(export::ExportArgs),
+    /// Permanently remove a key, a prefix or a tenant from the files of all nodes
+    #[command(subcommand)]
+    Erase(erase::EraseCommand),
     /// Show regions, nodes, links, lag and backlog
     Status(status::StatusArgs),
     /// Check the health of the local node; prints one line and sets the exit code
@@ -164,6 +171,8 @@ impl ClientCommand {
             Self::Object(args) => object::run(args, context).await,
             Self::Bucket(args) => bucket::run(args, context).await,
             Self::Load(args) => load::run(args, context).await,
+            Self::Export(args) => export::run(args, context).await,
+            Self::Erase(command) => erase::run(command, context).await,
             Self::Status(args) => status::run(args, context).await,
             Self::Health(args) => health::run(args, context).await,
             Self::Worker(command) => worker::run(command, context).await,

@@ -27,6 +27,8 @@ mod deletes;
 mod departures;
 mod dev;
 mod disks;
+mod erasure;
+mod export;
 mod garbage;
 mod health;
 mod histories;

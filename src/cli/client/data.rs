@@ -54,6 +54,7 @@ impl Client {
         }
         Ok(Some(RegisterResponse::Value(RegisterValue {
             content_type: response.header("content-type"),
+            expires_at: response.header("atoll-expires-at"),
             receipt: Receipt::from(&response),
             bytes: response.body,
         })))
@@ -88,6 +89,21 @@ impl Client {
             path = path.segment(part.as_str())?;
         }
         absent_as_none(self.send_json(Request::get(path), &operation).await)
+    }
+
+    /// Reads a counter or a flag with its expiration time. Returns `None` if it does not exist.
+    pub(crate) async fn read_expiring<T: DeserializeOwned>(
+        &self,
+        kind: RecordKind,
+        record: RecordName<'_>,
+    ) -> Result<Option<(T, Option<String>)>, ClientError> {
+        let operation = || record.describe("get", kind);
+        let request = Request::get(record.path(kind)?);
+        let Some(response) = absent_as_none(self.send(request, &operation).await)? else {
+            return Ok(None);
+        };
+        let expires_at = response.header("atoll-expires-at");
+        Ok(Some((self.parse(&response.body, &operation)?, expires_at)))
     }
 
     /// Fetches one page of a set's members or a map's fields.
@@ -153,6 +169,20 @@ impl Client {
         request.body = operations;
         self.send_json(request, &format!("write a batch to {namespace}"))
             .await
+    }
+
+    /// Sends a JSON batch that is safe to repeat without an idempotency key.
+    pub(crate) async fn idempotent_batch(
+        &self,
+        record: RecordName<'_>,
+        operations: Bytes,
+    ) -> Result<Receipt, ClientError> {
+        let path = RequestPath::new("/v1/data").segment(record.namespace.as_str())?;
+        let mut request = Request::new(Method::POST, path.segment("batch")?);
+        request.set_header(CONTENT_TYPE, Some("application/json"))?;
+        request.body = operations;
+        let operation = || format!("write {:?} to {}", record.key.as_str(), record.namespace);
+        Ok(Receipt::from(&self.send(request, &operation).await?))
     }
 
     /// Returns a namespace's configuration, or the defaults if it was never configured.

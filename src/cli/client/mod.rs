@@ -1,13 +1,14 @@
 //! Typed clients for a node's HTTP API ([`data`] and [`cluster`]) and a subset of S3 ([`s3`]).
 //!
-//! Each call sends one request and never retries implicitly. Only `load` retries, and only
-//! idempotent writes. Response bodies are limited in size, and every failure becomes a
+//! Each call sends one request and never retries implicitly. Only `load` and `export` retry,
+//! and only idempotent requests. Response bodies are limited in size, and every failure becomes a
 //! [`ClientError`] that names the operation.
 
 pub(crate) mod cluster;
 pub(crate) mod credentials;
 mod data;
 mod departures;
+mod erasures;
 mod error;
 pub(crate) mod options;
 mod outgoing;

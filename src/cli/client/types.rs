@@ -97,6 +97,8 @@ impl From<&BufferedResponse> for Receipt {
 pub(crate) struct RegisterValue {
     pub(crate) bytes: Bytes,
     pub(crate) content_type: Option<String>,
+    /// Expiration time (RFC 3339).
+    pub(crate) expires_at: Option<String>,
     /// Version and session token.
     pub(crate) receipt: Receipt,
 }

@@ -1,7 +1,7 @@
 //! Worker for one connection of `atoll load`. Each worker sends its records sequentially and
 //! retries transient failures.
 //!
-//! Retries are safe because writing a register is idempotent.
+//! Retries are safe because every record is written idempotently.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -111,7 +111,10 @@ impl Connection {
             context: None,
         };
         let client = self.nodes.client(self.node_index, name);
-        let written = client.register_put(name, record.value.clone(), &options).await;
+        let written = match record.is_batch {
+            true => client.idempotent_batch(name, record.value.clone()).await,
+            false => client.register_put(name, record.value.clone(), &options).await,
+        };
         let leader = written
             .as_ref()
             .ok()

@@ -16,6 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use super::connection::{Connection, Job};
+use super::line::Overrides;
 use super::nodes::Nodes;
 use super::record::{Record, RecordError, RecordReader};
 use super::shared::Shared;
@@ -58,6 +59,10 @@ async fn feed(input: impl AsyncBufRead + Unpin, nodes: Arc<Nodes>, shared: &Arc<
         queues,
         memory: Arc::new(Semaphore::new(limits::IN_FLIGHT_BYTES_MAX)),
         shared,
+    };
+    feeder.records.overrides = Overrides {
+        content_type: shared.args.content_type.clone(),
+        ttl_seconds: shared.args.ttl_seconds,
     };
     feeder.run().await;
     // Close the queues so that the connections exit after draining them.

@@ -1,8 +1,9 @@
-//! `atoll load`: bulk-loads records from a file or pipe into registers.
+//! `atoll load`: bulk-loads records from a file or pipe.
 
 mod connection;
 mod csv;
 mod engine;
+pub(crate) mod line;
 #[cfg(test)]
 mod load_test;
 mod nodes;
@@ -41,11 +42,13 @@ const READ_BYTES: usize = 256 * 1024;
 
 Tab-separated: the text before the first tab is the key, and the rest of the line is the value, byte for byte. NDJSON: {\"key\": \"a/b\", \"value\": \"text\"} stores the text; any other JSON value is stored verbatim. CSV: two columns as exported by spreadsheets, with an optional key,value header row. Lines end with \\n or \\r\\n; use NDJSON for values that end with \\r. Blank lines are skipped. If a key appears more than once, its last line wins.
 
+JSON lines with a \"type\" field, as written by `atoll export`, load records of any type. Expired records are skipped.
+
 Malformed lines and rejected records are counted and reported with their line numbers. The remaining records are still loaded, and the exit code is 1. Transient failures (429, 503, lost connections) are retried. It is safe to load the same file again.")]
 pub(crate) struct LoadArgs {
     /// Input file; `-` reads stdin
     file: PathBuf,
-    /// Namespace to load the registers into
+    /// Namespace to load the records into
     #[arg(long, short)]
     namespace: Namespace,
     /// Input format [default: detected from the file extension (.tsv, .csv, .ndjson, .jsonl) or the
@@ -62,7 +65,7 @@ pub(crate) struct LoadArgs {
     /// application/octet-stream
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// Expire the registers after this many seconds
+    /// Expire the records after this many seconds
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     ttl_seconds: Option<u64>,
     /// Maximum number of retries per record after transient failures

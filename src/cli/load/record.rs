@@ -1,15 +1,18 @@
 //! Parses input lines into records. Performs no I/O.
 
+use std::time::SystemTime;
+
 use bytes::Bytes;
 use clap::ValueEnum;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::csv::{CsvError, CsvReader};
+use super::line::{Line, LineError, Overrides};
 use crate::model::ids::{Key, NameError};
 use crate::model::limits;
 
-const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 const BINARY: &str = "application/octet-stream";
 const JSON: &str = "application/json";
 
@@ -45,16 +48,22 @@ impl Format {
 pub(crate) struct RecordReader {
     format: Option<Format>,
     csv: Option<CsvReader>,
+    /// Applies to typed lines. Other lines are overridden when they are sent.
+    pub(crate) overrides: Overrides,
 }
 
 impl RecordReader {
     /// Creates a reader. If `format` is `None`, it is detected from the first non-blank line.
     pub(crate) fn new(format: Option<Format>) -> Self {
-        Self { format, csv: None }
+        Self {
+            format,
+            csv: None,
+            overrides: Overrides::default(),
+        }
     }
 
-    /// Parses one line. `line` is `None` if the line was too long. Returns `None` for blank lines
-    /// and while a CSV record is incomplete.
+    /// Parses one line. `line` is `None` if the line was too long. Returns `None` for blank lines,
+    /// for expired records and while a CSV record is incomplete.
     pub(crate) fn read(&mut self, line: Option<Vec<u8>>) -> Option<Result<Record, RecordError>> {
         let Some(line) = line else {
             self.csv = None;
@@ -66,6 +75,7 @@ impl RecordReader {
         }
         let record = match *self.format.get_or_insert_with(|| Format::detect(&line)) {
             Format::Tsv => parse_tsv(line),
+            Format::Ndjson if is_typed(&line) => parse_typed(&line, &self.overrides).transpose()?,
             Format::Ndjson => parse_ndjson(&line),
             Format::Csv => {
                 let csv = self.csv.get_or_insert_with(|| CsvReader::new(&line));
@@ -84,13 +94,15 @@ impl RecordReader {
     }
 }
 
-/// A register to write.
+/// A register to write, or a batch that writes a record of any type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) key: Key,
     pub(crate) value: Bytes,
     /// Content type inferred from the line.
     pub(crate) content_type: &'static str,
+    /// Whether `value` is the body of a batch.
+    pub(crate) is_batch: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -112,6 +124,10 @@ pub(crate) enum RecordError {
     ValueTooLarge(usize),
     #[error(transparent)]
     Csv(#[from] CsvError),
+    #[error(transparent)]
+    Line(#[from] LineError),
+    #[error("not a line in the format of `atoll export`: {0}")]
+    TypedJson(serde_json::Error),
     #[error("the line exceeds the maximum record length")]
     LineTooLong,
 }
@@ -122,7 +138,7 @@ impl Record {
         if matches!(self.key.as_str(), "." | "..") {
             return Err(RecordError::DotKey(self.key.as_str().to_owned()));
         }
-        if self.value.len() > limits::VALUE_BYTES_MAX {
+        if !self.is_batch && self.value.len() > limits::VALUE_BYTES_MAX {
             return Err(RecordError::ValueTooLarge(self.value.len()));
         }
         Ok(self)
@@ -150,6 +166,7 @@ fn record(key: &[u8], value: Bytes) -> Result<Record, RecordError> {
         key,
         value,
         content_type,
+        is_batch: false,
     })
 }
 
@@ -158,6 +175,27 @@ fn record(key: &[u8], value: Bytes) -> Result<Record, RecordError> {
 struct JsonRecord {
     key: String,
     value: Box<RawValue>,
+}
+
+/// Returns whether an NDJSON line has a `type` field.
+fn is_typed(line: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Typed {
+        r#type: Option<serde::de::IgnoredAny>,
+    }
+    serde_json::from_slice::<Typed>(line).is_ok_and(|line| line.r#type.is_some())
+}
+
+/// Parses a typed line. Returns `None` if the record has expired.
+fn parse_typed(line: &[u8], overrides: &Overrides) -> Result<Option<Record>, RecordError> {
+    let line: Line = serde_json::from_slice(line).map_err(RecordError::TypedJson)?;
+    let key = Key::new(&line.key)?;
+    Ok(line.to_batch(overrides, SystemTime::now())?.map(|body| Record {
+        key,
+        value: body.into(),
+        content_type: JSON,
+        is_batch: true,
+    }))
 }
 
 /// Parses an NDJSON line. A string value is decoded, and any other value is kept as verbatim JSON.
@@ -171,12 +209,14 @@ fn parse_ndjson(line: &[u8]) -> Result<Record, RecordError> {
             key,
             value: text.into(),
             content_type: TEXT,
+            is_batch: false,
         });
     }
     Ok(Record {
         key,
         value: Bytes::copy_from_slice(json.as_bytes()),
         content_type: JSON,
+        is_batch: false,
     })
 }
 
@@ -244,6 +284,26 @@ mod tests {
             (b"..\tvalue", Format::Tsv, "URL path"),
             (&long, Format::Tsv, "1048577 bytes"),
             (b"{\"key\":\"k\"}", Format::Ndjson, "missing field `value`"),
+            (
+                br#"{"type":"list","key":"k"}"#,
+                Format::Ndjson,
+                "unknown variant `list`",
+            ),
+            (
+                br#"{"type":"counter","key":"k","value":1.5}"#,
+                Format::Ndjson,
+                "64-bit integer",
+            ),
+            (
+                br#"{"type":"set","key":"k","members":[],"value":1}"#,
+                Format::Ndjson,
+                "only `members`",
+            ),
+            (
+                br#"{"type":"register","key":"k","value":"","expires_at":"soon"}"#,
+                Format::Ndjson,
+                "UTC time",
+            ),
             (b"{\"key\":1,\"value\":1}", Format::Ndjson, "expected a string"),
             (
                 b"{\"key\":\"k\",\"value\":1,\"ttl\":3}",

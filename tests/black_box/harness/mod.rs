@@ -6,6 +6,7 @@
 mod client;
 mod cluster;
 mod command;
+pub(crate) mod forensics;
 mod load;
 mod node;
 #[path = "../../../src/node/test_cluster/poll.rs"]

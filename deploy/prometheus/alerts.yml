@@ -287,6 +287,13 @@ groups:
           summary: "{{ $labels.node }} dropped audit log entries"
           runbook_url: docs/operations/alerts.md#atollauditlinesdropped
 
+      - alert: AtollErasurePending
+        expr: max(atoll_erasure_pending_seconds) > 86400
+        labels: {severity: ticket}
+        annotations:
+          summary: "An erasure has been pending for more than a day"
+          runbook_url: docs/operations/alerts.md#atollerasurepending
+
       - alert: AtollVersionsDiffer
         expr: count(count by (version) (atoll_build_info)) > 1
         for: 1h

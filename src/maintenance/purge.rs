@@ -15,6 +15,7 @@ use crate::maintenance::repair::run_maintenance;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::record::RowId;
+use crate::model::region_list::MemberState;
 use crate::model::stability::{AppliedReport, Stability};
 use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle};
@@ -125,7 +126,7 @@ impl Purger {
     async fn purge(&self, progress: &mut PartitionProgress) -> Result<(), Failure> {
         let partition = progress.partition;
         let reports = self.peers.applied_reports(partition);
-        let is_assigned = assigned_region(partition, self.region, &reports) == self.region;
+        let is_assigned = self.assigned_region(partition, &reports) == self.region;
         let stable = self.observe(progress, reports);
         if !self.may_commit(partition) {
             return Ok(());
@@ -143,8 +144,20 @@ impl Purger {
         Ok(())
     }
 
+    /// Returns the region that purges a partition: the local region or a reachable, active region.
+    fn assigned_region(&self, partition: PartitionId, reports: &[AppliedReport]) -> RegionId {
+        let is_active = |region: &RegionId| self.peers.list().state(region) == Some(MemberState::Active);
+        let reachable = reports.iter().filter(|(_, report)| report.is_some());
+        let mut regions: Vec<RegionId> = reachable.map(|(region, _)| *region).filter(is_active).collect();
+        regions.push(self.region);
+        regions.sort_unstable();
+        regions[usize::from(partition.0) % regions.len()]
+    }
+
     fn may_commit(&self, partition: PartitionId) -> bool {
-        self.groups.leads(partition) && !self.local_replica.delays_writes(partition)
+        self.peers.local_state() == Some(MemberState::Active)
+            && self.groups.leads(partition)
+            && !self.local_replica.delays_writes(partition)
     }
 
     async fn next_batch(
@@ -159,14 +172,6 @@ impl Purger {
             ScanError::from(error).into_failure(format!("scan the purge index of partition {partition}"))
         })
     }
-}
-
-/// Returns the region that purges a partition, chosen among the local and the reachable regions.
-fn assigned_region(partition: PartitionId, local: RegionId, reports: &[AppliedReport]) -> RegionId {
-    let reachable = reports.iter().filter(|(_, report)| report.is_some());
-    let mut regions: Vec<RegionId> = reachable.map(|(region, _)| *region).chain([local]).collect();
-    regions.sort_unstable();
-    regions[usize::from(partition.0) % regions.len()]
 }
 
 struct PurgeWorker {

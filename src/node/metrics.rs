@@ -396,7 +396,9 @@ fn render_purge(page: &mut Page, partitions: &PartitionTable, peers: &PeerRegion
         .gauge("purge_waiting_rows", backlog.tombstones.count);
     page.help("Size of the tombstones that are waiting to be purged")
         .gauge("purge_waiting_bytes", backlog.tombstones.bytes);
-    let regions: Vec<RegionId> = peers.iter().map(|peer| peer.region()).collect();
+    // A region that is being evicted blocks purging but is no longer a peer.
+    let mut regions = backlog.blocked_by.clone();
+    regions.extend(peers.iter().map(|peer| peer.region()));
     let blocked = regions.iter().map(|region| {
         let is_blocking = backlog.blocked_by.contains(region);
         (label("peer", region.as_str()), u8::from(is_blocking))

@@ -159,6 +159,32 @@ async fn region_that_returns_through_a_resync_resurrects_nothing() {
     stopped_region_blocks_purging(1, true).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn eviction_releases_tombstones_once_it_is_complete() {
+    let regions = TestCluster::builder()
+        .region("ap", 1)
+        .region("eu", 1)
+        .region("us", 1);
+    let mut cluster = regions.tables(FAST).start().await;
+    cluster.assert_writes_replicate("connected").await;
+    cluster.stop_node("ap-1").await;
+    cluster.stop_node("eu-1").await;
+    let us = &cluster[0];
+    for node in ["ap-1", "eu-1", "us-1"] {
+        us.write(&format!("DELETE /v1/data/probes/registers/{node}"), "")
+            .await;
+    }
+    // The eviction cannot complete, because `ap` may have more changes from `eu`.
+    us.write("POST /v1/cluster/regions/eu/evict?force=true", "").await;
+    sleep(MANY_ROUNDS).await;
+    until(async || purge_status(us).await["blocked_by"] == json!(["ap", "eu"])).await;
+    assert_eq!(stored_keys(us).len(), 3);
+
+    us.write("POST /v1/cluster/regions/ap/evict?force=true", "").await;
+    wait_until_purged(cluster.nodes(), &[]).await;
+    cluster.stop().await;
+}
+
 /// With a grace period instead of causal stability, this resurrects the value (scylladb#3560).
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_from_before_a_purged_delete_resurrects_nothing() {

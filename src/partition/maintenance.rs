@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use crate::model::entry::{AgedOutcome, ResyncStep};
 use crate::model::hlc::WallTime;
 use crate::model::partition::PartitionState;
+use crate::model::region_list::MemberState;
 use crate::model::repair::{Repair, RowRepair};
 use crate::model::replication::retention::LogTruncation;
 use crate::model::vector::VersionVector;
@@ -54,6 +55,8 @@ impl Maintenance {
             Self::TruncateLog(truncation) => builder.truncate_log(truncation),
             // The region must not assign sequence numbers until its replica ID is confirmed.
             Self::PurgeRows(_) if !engine.services.local_replica.is_confirmed() => {}
+            // The region may have started to leave while the purge was queued.
+            Self::PurgeRows(_) if engine.services.peers.local_state() != Some(MemberState::Active) => {}
             Self::PurgeRows(batch) => {
                 engine
                     .services

@@ -43,6 +43,7 @@ pub struct WriteSet {
     buffer: Vec<u8>,
     is_urgent: bool,
     is_essential: bool,
+    freed_row_bytes: u64,
 }
 
 impl WriteSet {
@@ -85,10 +86,22 @@ impl WriteSet {
         self.is_essential = true;
     }
 
+    /// Records that the updates shrink or delete rows by `bytes`. The store cannot tell the size of
+    /// a deleted value, and uses this hint to schedule compactions.
+    pub fn add_freed_row_bytes(&mut self, bytes: u64) {
+        self.freed_row_bytes += bytes;
+    }
+
+    #[must_use]
+    pub fn freed_row_bytes(&self) -> u64 {
+        self.freed_row_bytes
+    }
+
     /// Appends the updates of `other`.
     pub fn append(&mut self, other: Self) {
         self.is_urgent |= other.is_urgent;
         self.is_essential |= other.is_essential;
+        self.freed_row_bytes += other.freed_row_bytes;
         let offset = self.buffer.len();
         self.buffer.extend_from_slice(&other.buffer);
         let moved = other.operations.into_iter().map(|operation| Operation {

@@ -4,32 +4,56 @@
 //! compaction meets the deleted key. Compactions are triggered by new writes, so a store that falls
 //! idle after a mass deletion would stay large and slow.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
 
 use super::rocks_open::handle;
 use crate::ports::store::{Family, Update, WriteSet};
 
-/// Number of deletions in a family that is worth a flush. Skipping this many markers takes about a
-/// millisecond.
-const DELETIONS_MIN: u64 = 4096;
-/// A family is compacted once it has at most this many keys per deletion, which bounds the write
-/// amplification of these compactions.
-const KEYS_PER_DELETION_MAX: u64 = 4;
+/// Number of deletions in a family that is worth a flush. Skipping this many markers doubles the
+/// time of a small listing.
+const DELETIONS_MIN: u64 = 1024;
+/// Size of deleted rows that is worth a flush, regardless of their number.
+const FREED_BYTES_MIN: u64 = 16 * 1024 * 1024;
+/// A family is compacted once its keys or bytes are at most this many times the deleted keys or
+/// bytes, which bounds the write amplification of these compactions.
+const SIZE_PER_DELETION_MAX: u64 = 4;
 /// Number of calls after a mass deletion in which the logs are compacted. The logs still hold the
 /// deleted data until they are truncated, which takes up to a minute.
 const LOG_ROUNDS: u64 = 3;
 /// Families that hold logs, which shrink through range deletions.
 const LOG_FAMILIES: [Family; 3] = [Family::Log, Family::LogSeqs, Family::Raft];
 
-/// Counts the deletions that compactions have yet to process.
+/// Deleted keys or bytes that compactions have yet to process.
+#[derive(Debug, Default)]
+struct Backlog {
+    unflushed: AtomicU64,
+    /// Flushed by [`Deletions::compact`], but not compacted.
+    flushed: AtomicU64,
+}
+
+impl Backlog {
+    fn unflushed(&self) -> u64 {
+        self.unflushed.load(Ordering::Relaxed)
+    }
+
+    /// Counts everything as flushed, and returns whether it is a large share of `size`.
+    fn on_flushed(&self, size: u64) -> bool {
+        let new = self.unflushed.swap(0, Ordering::Relaxed);
+        let total = self.flushed.fetch_add(new, Ordering::Relaxed) + new;
+        total > 0 && total.saturating_mul(SIZE_PER_DELETION_MAX) >= size
+    }
+}
+
+/// Tracks deletions and decides which families to compact.
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
-    /// Deletions in each family since its last flush by [`Self::compact`].
-    unflushed: [AtomicU64; Family::ALL.len()],
-    /// Deletions in each family that have been flushed but not compacted.
-    uncompacted: [AtomicU64; Family::ALL.len()],
+    keys: [Backlog; Family::ALL.len()],
+    /// Tracked only for [`Family::Rows`].
+    bytes: [Backlog; Family::ALL.len()],
+    /// Whether each family has had a range deletion since its last compaction.
+    is_truncated: [AtomicBool; Family::ALL.len()],
     /// Remaining calls in which the logs are compacted.
     log_rounds: AtomicU64,
 }
@@ -37,52 +61,65 @@ pub(super) struct Deletions {
 impl Deletions {
     pub(super) fn record(&self, sets: &[WriteSet]) {
         for (family, update) in sets.iter().flat_map(WriteSet::iter) {
-            if matches!(update, Update::Delete { .. }) {
-                self.unflushed[family as usize].fetch_add(1, Ordering::Relaxed);
+            let index = family as usize;
+            match update {
+                Update::Put { .. } => {}
+                Update::Delete { .. } => {
+                    self.keys[index].unflushed.fetch_add(1, Ordering::Relaxed);
+                }
+                Update::DeleteRange { .. } => self.is_truncated[index].store(true, Ordering::Relaxed),
             }
         }
+        let freed = sets.iter().map(WriteSet::freed_row_bytes).sum();
+        self.bytes[Family::Rows as usize]
+            .unflushed
+            .fetch_add(freed, Ordering::Relaxed);
+    }
+
+    fn is_worth_a_flush(&self, family: Family) -> bool {
+        self.keys[family as usize].unflushed() >= DELETIONS_MIN
+            || self.bytes[family as usize].unflushed() >= FREED_BYTES_MIN
     }
 
     /// Flushes the families that have many new deletions, and compacts those in which deletions
     /// make up a large share. Does nothing otherwise. `free_bytes` is the free disk space.
     pub(super) fn compact(&self, db: &DB, free_bytes: u64) -> Result<(), rocksdb::Error> {
+        // Once a mass deletion has ended, flush every family. This covers the last few deletions,
+        // and lets RocksDB delete the write-ahead log.
+        let has_ended = !self.is_worth_a_flush(Family::Rows) && self.log_rounds.load(Ordering::Relaxed) > 0;
+        if has_ended {
+            self.log_rounds.fetch_sub(1, Ordering::Relaxed);
+        }
         let mut due = Vec::new();
-        let mut is_deleting = false;
         for family in Family::ALL {
-            let unflushed = &self.unflushed[family as usize];
-            if unflushed.load(Ordering::Relaxed) < DELETIONS_MIN {
+            if !has_ended && !self.is_worth_a_flush(family) {
                 continue;
             }
-            is_deleting |= family == Family::Rows;
-            let new = unflushed.swap(0, Ordering::Relaxed);
-            let deletions = self.uncompacted[family as usize].fetch_add(new, Ordering::Relaxed) + new;
             db.flush_cf(handle(db, family))?;
-            if deletions * KEYS_PER_DELETION_MAX >= property(db, family, "rocksdb.estimate-num-keys")? {
+            let keys = property(db, family, "rocksdb.estimate-num-keys")?;
+            let bytes = property(db, family, "rocksdb.live-sst-files-size")?;
+            let has_many_keys = self.keys[family as usize].on_flushed(keys);
+            let has_many_bytes = self.bytes[family as usize].on_flushed(bytes);
+            let is_truncated_log =
+                LOG_FAMILIES.contains(&family) && self.is_truncated[family as usize].load(Ordering::Relaxed);
+            let is_due = has_many_keys || has_many_bytes || (has_ended && is_truncated_log);
+            // The output of a compaction can be as large as its input.
+            if is_due && bytes < free_bytes {
                 due.push(family);
             }
         }
-        if due.contains(&Family::Rows) {
+        if !has_ended && due.contains(&Family::Rows) {
             self.log_rounds.store(LOG_ROUNDS, Ordering::Relaxed);
         }
-        // Under a sustained load, the logs are compacted by their own writes.
-        if !is_deleting && self.log_rounds.load(Ordering::Relaxed) > 0 {
-            self.log_rounds.fetch_sub(1, Ordering::Relaxed);
-            // A write-ahead log file is deleted only after every family in it has been flushed.
-            for family in Family::ALL {
-                db.flush_cf(handle(db, family))?;
-            }
-            due.extend(LOG_FAMILIES);
-        }
         for family in due {
-            // The output of a compaction can be as large as its input.
-            if property(db, family, "rocksdb.live-sst-files-size")? < free_bytes {
-                self.uncompacted[family as usize].store(0, Ordering::Relaxed);
-                let mut options = CompactOptions::default();
-                options.set_exclusive_manual_compaction(false);
-                // A file can reach the last level with its markers, by a move without a rewrite.
-                options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-                db.compact_range_cf_opt(handle(db, family), None::<&[u8]>, None::<&[u8]>, &options);
-            }
+            self.keys[family as usize].flushed.store(0, Ordering::Relaxed);
+            self.bytes[family as usize].flushed.store(0, Ordering::Relaxed);
+            self.is_truncated[family as usize].store(false, Ordering::Relaxed);
+            let mut options = CompactOptions::default();
+            options.set_exclusive_manual_compaction(false);
+            // A file can reach the last level with its markers, by a move without a rewrite.
+            options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+            db.compact_range_cf_opt(handle(db, family), None::<&[u8]>, None::<&[u8]>, &options);
         }
         Ok(())
     }
@@ -98,40 +135,67 @@ mod tests {
     use crate::ports::store::{Durability, Store as _};
     use crate::storage::{RocksConfig, RocksStore};
 
-    #[test]
-    fn mass_deletion_frees_the_rows_and_then_the_log() {
-        let dir = tempfile::tempdir().unwrap();
+    fn open(dir: &tempfile::TempDir) -> RocksStore {
         let config = RocksConfig {
             disk_reserve_bytes: 0,
             ..RocksConfig::default()
         };
-        let (store, _) = RocksStore::open(dir.path(), config).unwrap();
-        let write = |update: &dyn Fn(&mut WriteSet, &[u8])| {
-            let mut set = WriteSet::new();
-            for number in 0..DELETIONS_MIN {
-                update(&mut set, blake3::hash(&number.to_be_bytes()).as_bytes());
-            }
-            store.write(&[set], Durability::Deferred).unwrap();
-        };
-        let size =
-            |family| property(&store.database().unwrap(), family, "rocksdb.live-sst-files-size").unwrap();
-        for family in [Family::Rows, Family::Log] {
-            write(&|set, key| set.put(family, key, key));
-            let db = store.database().unwrap();
-            db.flush_cf(handle(&db, family)).unwrap();
-        }
-        store.reclaim().unwrap();
-        assert!(size(Family::Rows) > 100_000);
+        RocksStore::open(dir.path(), config).unwrap().0
+    }
 
-        write(&|set, key| set.delete(Family::Rows, key));
+    /// Applies `update` to `count` incompressible keys.
+    fn write(store: &RocksStore, count: u64, update: impl Fn(&mut WriteSet, &[u8])) {
+        let mut set = WriteSet::new();
+        for number in 0..count {
+            update(&mut set, blake3::hash(&number.to_be_bytes()).as_bytes());
+        }
+        store.write(&[set], Durability::Deferred).unwrap();
+    }
+
+    fn flushed_bytes(store: &RocksStore, family: Family) -> u64 {
+        let db = store.database().unwrap();
+        db.flush_cf(handle(&db, family)).unwrap();
+        property(&db, family, "rocksdb.live-sst-files-size").unwrap()
+    }
+
+    #[test]
+    fn mass_deletion_frees_the_rows_and_then_the_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(&dir);
+        for family in [Family::Rows, Family::Log] {
+            write(&store, DELETIONS_MIN + 10, |set, key| set.put(family, key, key));
+            assert!(flushed_bytes(&store, family) > 30_000);
+        }
+        write(&store, DELETIONS_MIN, |set, key| set.delete(Family::Rows, key));
         store.reclaim().unwrap();
-        assert_eq!(size(Family::Rows), 0);
-        assert!(size(Family::Log) > 100_000);
+        assert!(flushed_bytes(&store, Family::Rows) < 5000);
+        assert!(flushed_bytes(&store, Family::Log) > 30_000);
 
         let mut truncation = WriteSet::new();
         truncation.delete_range(Family::Log, &[], &[u8::MAX; 33]);
         store.write(&[truncation], Durability::Deferred).unwrap();
         store.reclaim().unwrap();
-        assert_eq!(size(Family::Log), 0);
+        assert_eq!(flushed_bytes(&store, Family::Log), 0);
+    }
+
+    #[test]
+    fn few_deletions_are_compacted_only_if_they_free_much_space() {
+        for (freed_bytes, is_compacted) in [(0, false), (FREED_BYTES_MIN, true)] {
+            let dir = tempfile::tempdir().unwrap();
+            let store = open(&dir);
+            write(&store, 1, |set, key| set.put(Family::Rows, key, key));
+            flushed_bytes(&store, Family::Rows);
+            write(&store, 1, |set, key| {
+                set.delete(Family::Rows, key);
+                set.add_freed_row_bytes(freed_bytes);
+            });
+            store.reclaim().unwrap();
+            let bytes = property(
+                &store.database().unwrap(),
+                Family::Rows,
+                "rocksdb.live-sst-files-size",
+            );
+            assert_eq!(bytes.unwrap() == 0, is_compacted);
+        }
     }
 }

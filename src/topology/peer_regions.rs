@@ -182,15 +182,17 @@ impl PeerRegions {
     /// Returns the changes that each region has applied in a partition, as input for
     /// [`Stability`](crate::model::stability::Stability).
     pub fn applied_reports(&self, partition: PartitionId) -> Vec<AppliedReport> {
-        let now = self.clock.tick();
-        self.iter()
-            .map(|peer| {
-                (
-                    peer.region(),
-                    peer.current_watermark(partition, now, self.timeout_ms),
-                )
-            })
-            .collect()
+        let (now, current) = (self.clock.tick(), self.current());
+        let linked = current.regions().iter().map(|peer| {
+            let watermark = peer.current_watermark(partition, now, self.timeout_ms);
+            (peer.region(), watermark)
+        });
+        // Changes from a region that is being evicted can still arrive through other regions.
+        let evicting = current
+            .list
+            .changing()
+            .filter(|entry| entry.state == MemberState::Evicting);
+        linked.chain(evicting.map(|entry| (entry.id, None))).collect()
     }
 
     /// Returns the peer region with the given ID.

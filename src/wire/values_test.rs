@@ -62,8 +62,8 @@ fn invalid_commits_are_rejected() {
     assert!(rejection(|c| c.changes.clear()).contains("no changes"));
     assert!(rejection(|c| c.first_seq = 0).contains("sequence numbers"));
     assert!(rejection(|c| c.first_seq = u64::MAX).contains("sequence numbers"));
-    assert!(rejection(|c| c.first_seq = u64::MAX - 13).contains("sequence numbers"));
-    assert!(rejection(|c| c.hlc = Hlc(u64::MAX - 13)).contains("timestamps"));
+    assert!(rejection(|c| c.first_seq = u64::MAX - c.changes.len() as u64 + 1).contains("sequence numbers"));
+    assert!(rejection(|c| c.hlc = Hlc(u64::MAX - c.changes.len() as u64 + 1)).contains("timestamps"));
     assert!(rejection(|c| c.deps = vector(&[("us", 1)])).contains("its own origin"));
     for position in 0..commit().changes.len() {
         let mut commit = commit();
@@ -83,7 +83,8 @@ fn invalid_commits_are_rejected() {
         assert!(peek_commit(&encode_commit(&commit)).is_err());
     }
     let mut highest = commit();
-    (highest.first_seq, highest.hlc) = (u64::MAX - 14, Hlc(u64::MAX - 14));
+    let first = u64::MAX - highest.changes.len() as u64;
+    (highest.first_seq, highest.hlc) = (first, Hlc(first));
     let decoded = decode_commit(&encode_commit(&highest)).unwrap();
     assert_eq!(
         (decoded.last_seq(), decoded.last_hlc()),

@@ -83,6 +83,11 @@ impl<'a> RowWriter<'a> {
                 let growth = Growth::for_row(id, before.as_ref(), after.as_ref());
                 self.usage.record(&id.record.namespace, growth);
                 let before = before.as_ref().map(values::encode_row);
+                let [old_len, new_len] = [&before, &encoded].map(|row| row.as_ref().map_or(0, Vec::len));
+                // Smaller changes are ordinary overwrites, which regular compactions handle.
+                if new_len < old_len / 2 {
+                    self.writes.add_freed_row_bytes((old_len - new_len) as u64);
+                }
                 let row = DigestUpdate {
                     key: &key,
                     before: before.as_deref(),

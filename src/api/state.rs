@@ -22,6 +22,7 @@ use crate::coordinator::region_admin::RegionAdmin;
 use crate::coordinator::regions::Regions;
 use crate::coordinator::replication_admin::ReplicationAdmin;
 use crate::coordinator::sessions::Sessions;
+use crate::coordinator::settings_store::SettingsStore;
 use crate::erasure::Erasures;
 use crate::health::status::StatusReporter;
 use crate::model::ids::RegionId;
@@ -76,6 +77,7 @@ pub(crate) struct DataApi {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) executor: Arc<Executor>,
     pub(crate) access_keys: Arc<AccessKeys>,
+    pub(crate) settings_store: Arc<SettingsStore>,
 }
 
 /// State of the `/v1/cluster` handlers.
@@ -83,6 +85,7 @@ pub(crate) struct ClusterApi {
     pub(crate) identity: NodeIdentity,
     pub(crate) settings: Arc<ApiSettings>,
     pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) workers: Registry,
     pub(crate) admitter: Arc<Admitter>,

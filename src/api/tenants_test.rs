@@ -395,9 +395,13 @@ async fn dropping_a_tenant_removes_its_data_settings_and_keys() {
         .await
         .expect(200);
 
-    node.send(&node.login, "DELETE /v1/data/acme%2F")
-        .await
-        .expect(204);
+    let drop_tenant = async || {
+        let headers = [("idempotency-key", "drop")];
+        node.send_body(&node.login, "DELETE /v1/data/acme%2F", &headers, "")
+            .await
+            .expect(204)
+    };
+    drop_tenant().await;
     let restarted = node.restarted().await;
     for node in [&node, &restarted] {
         node.send(&acme, "GET /v1/data").await.expect(401);
@@ -414,6 +418,8 @@ async fn dropping_a_tenant_removes_its_data_settings_and_keys() {
             .expect(200);
     }
     let successor = node.key("role=admin&tenant=acme").await;
+    // A retry of the drop leaves the new key valid.
+    drop_tenant().await;
     node.send(&successor, "GET /v1/data/shop/registers/k")
         .await
         .expect(404);

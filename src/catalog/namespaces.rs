@@ -48,6 +48,11 @@ pub struct NamespaceCatalog {
     generations: RwLock<Generations>,
     /// Whether the store may still hold settings of dropped generations.
     pub(crate) has_dropped_settings: AtomicBool,
+    /// Whether a generation was dropped, or the rows of a dropped generation have changed, since
+    /// the flag was last cleared.
+    pub(crate) has_dropped_rows: AtomicBool,
+    /// Stored names of the generations that only this node's rows prove, and no system record.
+    inferred: RwLock<BTreeSet<Namespace>>,
 }
 
 #[derive(Debug, Default)]
@@ -122,9 +127,26 @@ impl NamespaceCatalog {
             .is_some_and(|(namespace, generation)| generation < self.generations.read().current(&namespace))
     }
 
+    /// Records that rows stored under the name `stored` were written or loaded. A write to a new
+    /// generation can arrive before the drop does, because the drop is in another partition.
+    pub fn on_rows_changed(&self, stored: &Namespace) {
+        let current = self.generations.read().current(stored);
+        if stored.generation() > current {
+            self.inferred.write().insert(stored.clone());
+            self.on_dropped(stored, stored.generation());
+        } else if stored.generation() < current && !stored.is_whole_tenant() {
+            self.has_dropped_rows.store(true, Ordering::Release);
+        }
+    }
+
+    /// Returns the stored names of the generations that no system record proves yet.
+    pub fn inferred_generations(&self) -> Vec<Namespace> {
+        self.inferred.read().iter().cloned().collect()
+    }
+
     /// Records that a namespace or tenant was dropped at `generation`, and discards the settings of
     /// earlier generations. Does nothing if that drop or a later one is already known.
-    pub fn on_dropped(&self, namespace: &Namespace, generation: Hlc) {
+    fn on_dropped(&self, namespace: &Namespace, generation: Hlc) {
         if generation <= self.generations.read().current(namespace) {
             return;
         }
@@ -147,6 +169,7 @@ impl NamespaceCatalog {
             self.has_dropped_settings.store(true, Ordering::Release);
         }
         generations.advance(&namespace, generation);
+        self.has_dropped_rows.store(true, Ordering::Release);
     }
 
     /// Returns the version of a namespace's home region setting, or `None` if it was never written.
@@ -296,11 +319,13 @@ impl Catalog for NamespaceCatalog {
             return Ok(());
         };
         // Records are not loaded in causal order, so a setting can reveal a drop.
-        let generation = namespace::generation_of(record);
-        self.on_dropped(&namespace, generation.unwrap_or(version.hlc));
-        let Some(generation) = generation else {
+        let generation = namespace::generation_of(record).unwrap_or(version.hlc);
+        self.on_dropped(&namespace, generation);
+        let is_proven = |stored: &Namespace| namespace.covers(stored) && stored.generation() <= generation;
+        self.inferred.write().retain(|stored| !is_proven(stored));
+        if !namespace::holds_setting(record) {
             return Ok(());
-        };
+        }
         let stored = namespace::decode(&content.payload)?;
         let policy = match &stored {
             StoredSetting::Bucket { bucket: Some(bucket) } => parse_bucket_policy(&namespace, bucket),

@@ -16,6 +16,8 @@ use tokio::time::{Instant, timeout};
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
 use crate::coordinator::admitter::Admitter;
+use crate::coordinator::executor::Executor;
+use crate::coordinator::settings_store::touch;
 use crate::model::digest::DigestSum;
 use crate::model::errors::RegionError;
 use crate::model::generations::deletion_of;
@@ -37,7 +39,7 @@ use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::keys::row::{KeyRange, RowKey};
-use crate::wire::values;
+use crate::wire::{namespace, values};
 
 /// Interval between checks for dropped data. It bounds how long a tenant's quota stays in use
 /// after a small namespace is dropped.
@@ -64,6 +66,7 @@ pub(crate) struct DroppedData {
     /// Indexed by partition ID.
     pub(crate) handles: Arc<[PartitionHandle]>,
     pub(crate) admitter: Arc<Admitter>,
+    pub(crate) executor: Arc<Executor>,
 }
 
 struct DroppedDataWorker {
@@ -73,6 +76,8 @@ struct DroppedDataWorker {
     remaining: BTreeMap<(Namespace, PartitionId), u128>,
     /// The digest that each partition had when it was last swept. Avoids reading idle partitions.
     swept: BTreeMap<PartitionId, DigestSum>,
+    /// The partitions in the last complete pass over the dropped generations.
+    cleaned: Vec<PartitionId>,
 }
 
 impl DroppedData {
@@ -81,6 +86,7 @@ impl DroppedData {
             data: Arc::clone(&self),
             remaining: BTreeMap::new(),
             swept: BTreeMap::new(),
+            cleaned: Vec::new(),
         };
         supervisor.spawn_worker(Spec::new("dropped-data"), Schedule::every(POLL_INTERVAL), create);
     }
@@ -189,6 +195,25 @@ impl DroppedData {
         outcome.map_err(|rejection| RegionError::Internal(rejection.to_string()))
     }
 
+    /// Records the generations that only rows prove. Their drops may have been lost with an evicted
+    /// region, and the nodes without those rows must not keep writing to the previous generation.
+    async fn record_inferred(&self) -> Result<(), RegionError> {
+        if self.peers.local_state() != Some(MemberState::Active) {
+            return Ok(());
+        }
+        for stored in self.namespaces.inferred_generations() {
+            let admission = self.admitter.admit_unlimited()?;
+            let writing = touch(
+                namespace::start_record_of(&stored),
+                None,
+                self.executor.subrequests(&admission),
+            );
+            let timed_out = |_| RegionError::unavailable(format!("recording the drop of {stored} timed out"));
+            timeout(BATCH_TIMEOUT, writing).await.map_err(timed_out)??;
+        }
+        Ok(())
+    }
+
     async fn delete_settings(&self) -> Result<(), RegionError> {
         let is_due = &self.namespaces.has_dropped_settings;
         if !self.may_write(SYSTEM_PARTITION) || !is_due.swap(false, Ordering::AcqRel) {
@@ -223,15 +248,21 @@ impl DroppedDataWorker {
     }
 
     async fn delete_namespaces(&mut self, activity: &Activity) -> Result<(), RegionError> {
-        let (data, dropped) = (&self.data, self.data.quotas.dropped());
+        let data = &self.data;
+        data.record_inferred().await?;
+        let (mut result, led) = (data.delete_settings().await, data.led_partitions());
+        if !data.namespaces.has_dropped_rows.swap(false, Ordering::AcqRel) && led == self.cleaned {
+            return result;
+        }
+        self.cleaned.clear();
+        let (dropped, mut done) = (data.quotas.dropped(), 0_u64);
         self.remaining
             .retain(|(stored, _), _| dropped.contains_key(stored));
         let total = dropped
             .values()
             .fold(0, |total, usage| usage.records.saturating_add(total));
-        let (mut result, mut done) = (data.delete_settings().await, 0_u64);
         for stored in dropped.keys() {
-            for partition in data.led_partitions() {
+            for partition in led.iter().copied() {
                 let (usage, key) = (data.usage(stored, partition), (stored.clone(), partition));
                 // Object tags and delete markers can increase the footprint without being data.
                 let remaining = self.remaining.get(&key).copied().unwrap_or(0);
@@ -244,11 +275,13 @@ impl DroppedDataWorker {
                     done = done.saturating_add(usage.records);
                     activity.set_progress(done, Some(total.max(done)));
                 }
-                self.remaining
-                    .insert(key, data.usage(stored, partition).footprint);
+                match data.usage(stored, partition).footprint {
+                    0 => self.remaining.remove(&key),
+                    footprint => self.remaining.insert(key, footprint),
+                };
             }
         }
-        result
+        result.inspect(|()| self.cleaned = led)
     }
 }
 

@@ -26,8 +26,10 @@ use crate::model::session::Consistency;
 use crate::model::workspace::RowSource as _;
 use crate::partition::PartitionHandle;
 use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::ports::store::Family;
 use crate::storage::Database;
 use crate::storage::partition::StoredRows;
+use crate::wire::keys::idempotency::OutcomeKey;
 use crate::wire::namespace::{self, Setting, StoredSetting};
 
 /// The ETags of the settings of one generation of a namespace.
@@ -89,11 +91,26 @@ impl SettingsStore {
                 limits::TENANT_DROPPED_NAMES_MAX
             )));
         }
-        let write = WriteRequest {
-            precondition: Precondition::None,
-            ..system_write(namespace::drop_record_of(namespace), b"{}".to_vec(), None, None)
+        let before = self.namespaces.settings_name(namespace);
+        let is_retry = self.is_retry(idempotency.as_ref()).await?;
+        touch(namespace::drop_record_of(namespace), idempotency, subrequests).await?;
+        if is_retry || self.namespaces.settings_name(namespace) != before {
+            return Ok(());
+        }
+        // The current generation was inferred from rows, and its timestamp is ahead of the clock.
+        let next = before.with_generation(before.generation().plus(1));
+        touch(namespace::start_record_of(&next), None, subrequests).await
+    }
+
+    /// Returns whether this region has stored the outcome of a drop with the same idempotency key.
+    pub(crate) async fn is_retry(&self, idempotency: Option<&Idempotency>) -> Result<bool, RegionError> {
+        let Some(Idempotency { scope, .. }) = idempotency else {
+            return Ok(false);
         };
-        store_settings(vec![write], idempotency, subrequests).await
+        self.catch_up().await?;
+        let (partition, scope) = (SYSTEM_PARTITION, scope.clone());
+        let key = OutcomeKey { partition, scope }.encode();
+        Ok(self.database.store.get(Family::Idempotency, &key)?.is_some())
     }
 
     /// Returns a write that reserves a bucket's name among all tenants. Concurrent claims for one
@@ -176,6 +193,19 @@ pub(super) fn setting_write(
     let record = namespace::record_of(&namespace.with_generation(tags.generation), setting.setting());
     let tag = tags.tags[setting.setting() as usize].clone();
     system_write(record, namespace::encode(setting), tag, context)
+}
+
+/// Unconditionally writes a system record whose key and timestamp are all that matters.
+pub(super) async fn touch(
+    record: RecordId,
+    idempotency: Option<Idempotency>,
+    subrequests: Subrequests<'_>,
+) -> Result<(), RegionError> {
+    let write = WriteRequest {
+        precondition: Precondition::None,
+        ..system_write(record, b"{}".to_vec(), None, None)
+    };
+    store_settings(vec![write], idempotency, subrequests).await
 }
 
 /// Commits conditional writes of settings atomically. Fails with `Conflict` if an ETag has changed.

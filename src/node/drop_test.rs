@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use crate::api::s3::client_test::{assert_s3_error, texts};
 use crate::api::test_client::TestServer;
+use crate::catalog::namespaces::NamespaceCatalog;
 use crate::model::change::{ConflictPolicy, Content, Delta, Replaces};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Key, Namespace};
@@ -15,6 +16,7 @@ use crate::model::record::{RecordId, RecordType};
 use crate::model::rows::chunks_of;
 use crate::node::test_cluster::objects::content;
 use crate::node::test_cluster::{ClusterNode, TestCluster, until};
+use crate::ports::clock::Clock as _;
 use crate::ports::store::Family;
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::RowKey;
@@ -202,7 +204,10 @@ async fn write_to_a_new_generation_reveals_the_drop_before_it_arrives() {
         .body("PUT /v1/data/shop/registers/new", "v")
         .await
         .expect(204);
-    let stored = "shop".parse::<Namespace>().unwrap().with_generation(Hlc(5));
+    // The clock of the region that dropped the namespace is ahead.
+    let now = server.node.handles().clock.now();
+    let ahead = Hlc::from_wall(now.plus(Duration::from_secs(3600)));
+    let stored = "shop".parse::<Namespace>().unwrap().with_generation(ahead);
     let record = RecordId::new(stored, RecordType::Register, Key::new("new").unwrap());
     let delta = Delta::Register {
         policy: ConflictPolicy::Lww,
@@ -226,6 +231,13 @@ async fn write_to_a_new_generation_reveals_the_drop_before_it_arrives() {
         .expect(204);
     server.remote_change_to("eu-west", record, delta, false).await;
     assert_eq!(conflicts().await[0]["namespace"], "shop");
+
+    // The drop never arrives, but the generation becomes durable without the rows.
+    sleep(Duration::from_secs(2)).await;
+    let reloaded = NamespaceCatalog::load(server.node.handles().database.store.as_ref()).unwrap();
+    assert_eq!(reloaded.stored_name(&"shop".parse().unwrap()).generation(), ahead);
+    server.call("DELETE /v1/data/shop").await.expect(204);
+    server.call("GET /v1/data/shop/registers/new").await.expect(404);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::catalog::loader::CatalogLoader;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
-use crate::model::ids::{PartitionCount, PartitionId};
+use crate::model::ids::{Namespace, PartitionCount, PartitionId};
 use crate::model::record::RecordId;
 use crate::model::usage::{NamespaceUsage, Quota, allowance};
 use crate::partition::message::PendingWrite;
@@ -25,23 +25,24 @@ impl Catalogs {
     /// Replaces the system records and usage of a partition that was loaded from the store.
     pub(super) fn on_loaded(&self, partition: PartitionId, usage: NamespaceUsage) -> Result<(), ReadError> {
         self.loader.refresh_partition(partition)?;
-        self.observe_generations(&usage);
+        let names: Vec<Namespace> = usage.keys().cloned().collect();
         self.quotas.usage.replace(partition, usage);
+        self.on_rows_changed(&names);
         Ok(())
     }
 
     /// Updates the system records and usage that a written entry changed.
     pub(super) fn on_written(&self, partition: PartitionId, records: &[RecordId], usage: NamespaceUsage) {
         self.loader.refresh(records);
-        self.observe_generations(&usage);
+        let names: Vec<Namespace> = usage.keys().cloned().collect();
         self.quotas.usage.update(partition, usage);
+        self.on_rows_changed(&names);
     }
 
-    /// Infers drops from the generations that have rows. A write to a new generation can arrive
-    /// before the drop does, because the drop is recorded in another partition.
-    fn observe_generations(&self, usage: &NamespaceUsage) {
-        for stored in usage.keys() {
-            self.namespaces.on_dropped(stored, stored.generation());
+    /// Must follow the update of the usage, which the worker that deletes dropped rows reads.
+    fn on_rows_changed(&self, names: &[Namespace]) {
+        for stored in names {
+            self.namespaces.on_rows_changed(stored);
         }
     }
 

@@ -186,6 +186,25 @@ pub fn drop_record_of(namespace: &Namespace) -> RecordId {
     RecordId::new(Namespace::system(), RecordType::Register, key)
 }
 
+/// Key suffix of the record that [`start_record_of`] identifies.
+const STARTED_SUFFIX: &str = ":started";
+
+/// Returns the ID of a register whose only purpose is to prove that the generation in `stored` has
+/// started. It is written only if the drop that started the generation is missing.
+#[must_use]
+pub fn start_record_of(stored: &Namespace) -> RecordId {
+    let key = Key::new(&format!("{stored}{STARTED_SUFFIX}"));
+    let key = key.expect("namespace names are short and valid keys");
+    RecordId::new(Namespace::system(), RecordType::Register, key)
+}
+
+/// Returns whether a record of [`namespace_of`] holds a [`StoredSetting`].
+#[must_use]
+pub fn holds_setting(record: &RecordId) -> bool {
+    let key = record.key.as_str();
+    !key.ends_with(DROPPED_SUFFIX) && !key.ends_with(STARTED_SUFFIX)
+}
+
 /// Returns the generation that a record of [`namespace_of`] configures, or `None` if the record
 /// is a drop.
 #[must_use]

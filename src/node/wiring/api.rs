@@ -51,11 +51,13 @@ pub(crate) fn build(
         sessions: Arc::clone(&coordinator.sessions),
         executor: Arc::clone(&coordinator.executor),
         access_keys: Arc::clone(&coordinator.access_keys),
+        settings_store: Arc::clone(&coordinator.executor.settings.settings_store),
     };
     let cluster = ClusterApi {
         identity: node.identity,
         settings: Arc::clone(&settings),
         clock: Arc::clone(&node.clock),
+        namespaces: Arc::clone(&node.namespaces),
         partitions: Arc::clone(&node.partitions),
         workers: node.workers.clone(),
         admitter: Arc::clone(&coordinator.admitter),

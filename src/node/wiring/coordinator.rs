@@ -163,7 +163,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let audit_heads = component!(AuditHeads: node.{identity, clock, database}, replicas, iam);
     let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor);
     let dropped_data = component!(DroppedData:
-        node.{database, local_replica, peers, groups, partitions, namespaces, quotas}, handles, admitter);
+        node.{database, local_replica, peers, groups, partitions, namespaces, quotas}, handles, admitter, executor);
     let inspector = component!(Inspector: node.{identity, status}, credentials, executor);
     let node_admin = component!(NodeAdmin: node.{identity, local_replica, peers}, raft, configuration);
     let membership = component!(Membership:

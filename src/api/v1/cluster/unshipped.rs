@@ -14,6 +14,7 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::state::ClusterApi;
 use crate::api::{path, responses};
+use crate::catalog::namespaces::NamespaceCatalog;
 use crate::model::change::{Change, Commit, Content, Delta};
 use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
@@ -57,7 +58,7 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult
         page.writes = range
             .commits
             .iter()
-            .flat_map(|encoded| writes(&encoded.commit))
+            .flat_map(|encoded| writes(&encoded.commit, &api.namespaces))
             .collect();
         page.next = Some(format!(
             "{partition}.{}.{}",
@@ -102,9 +103,11 @@ fn parse_cursor(region: RegionId, text: &str) -> Option<(PartitionId, Dot)> {
     Some((PartitionId(partition.parse().ok()?), after))
 }
 
-/// Renders the changes of a commit, except for internal bookkeeping.
-fn writes(commit: &Commit) -> impl Iterator<Item = Map<String, Value>> {
+/// Renders the changes of a commit, except for internal bookkeeping and dropped namespaces.
+/// Replaying the changes to a dropped namespace would modify its successor.
+fn writes(commit: &Commit, namespaces: &NamespaceCatalog) -> impl Iterator<Item = Map<String, Value>> {
     let changes = commit.changes.iter().enumerate();
+    let changes = changes.filter(|(_, change)| !namespaces.is_dropped(&change.record.namespace));
     changes.filter_map(|(position, change)| write(change, commit.change_meta(position).version()))
 }
 

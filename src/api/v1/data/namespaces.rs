@@ -318,8 +318,12 @@ async fn delete(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
         ..NamespaceChange::dropping()
     };
     let request = change_request(api, http, &data_headers, change)?;
-    // Revoke the keys first, so that they cannot write to the tenant's next generation.
-    if let Some(tenant) = request.namespace.as_tenant() {
+    // Revoke the keys first, so that they cannot write to the tenant's next generation. A retry
+    // of a completed drop must not revoke the keys that were created since.
+    if let Some(tenant) = request.namespace.as_tenant()
+        && let Action::Configure(_, idempotency) = &request.action
+        && !api.settings_store.is_retry(idempotency.as_ref()).await?
+    {
         api.access_keys.revoke_tenant(tenant).await?;
     }
     Ok(execute(api, http, &data_headers, &request).await)

@@ -13,7 +13,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::execution::{Execute, POLL_INTERVAL, Subrequests};
-use crate::coordinator::regions::Regions;
 use crate::coordinator::settings_store::{SettingsStore, StoredRecord, binary_write, store_settings};
 use crate::model::errors::RegionError;
 use crate::model::ids::RegionId;
@@ -30,6 +29,8 @@ use crate::wire::requests::{PeerRequest, decode_response};
 /// Maximum wait for a node's vote before the next node of its region is tried. Allows for an
 /// intercontinental round trip and a leader election.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before a region that could not vote receives the proposal again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time that a node spends on one vote.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -59,7 +60,6 @@ pub(crate) struct Agreement {
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) local_replica: Arc<LocalReplica>,
     pub(crate) admitter: Arc<Admitter>,
-    pub(crate) regions: Arc<Regions>,
     pub(crate) settings_store: Arc<SettingsStore>,
 }
 
@@ -128,23 +128,28 @@ impl Agreement {
     ) -> Result<Vote, RegionError> {
         let mut votes = FuturesUnordered::new();
         for &region in decision.voters {
+            // A region may be unable to vote for a moment, for example after a restart.
             votes.push(async move {
-                let vote = match region == self.identity.region {
-                    true => self.vote(decision.subject, proposal, executor).await.ok(),
-                    false => {
-                        self.request_vote(region, decision.subject, proposal, deadline)
-                            .await
+                loop {
+                    let vote = match region == self.identity.region {
+                        true => self.vote(decision.subject, proposal, executor).await.ok(),
+                        false => {
+                            self.request_vote(region, decision.subject, proposal, deadline)
+                                .await
+                        }
+                    };
+                    match vote {
+                        Some(vote) => return (region, vote),
+                        None => sleep(RETRY_INTERVAL).await,
                     }
-                };
-                (region, vote)
+                }
             });
         }
         let (mut missing, mut latest) = (decision.voters.to_vec(), None);
         while let Ok(Some((region, vote))) = timeout_at(deadline, votes.next()).await {
             match vote {
-                Some(Vote::Granted(accepted)) => latest = latest.max(accepted),
-                Some(rejection) => return Ok(rejection),
-                None => continue,
+                Vote::Granted(accepted) => latest = latest.max(accepted),
+                rejection => return Ok(rejection),
             }
             missing.retain(|voter| *voter != region);
             if decision.voters.len() - missing.len() >= decision.majority() {
@@ -179,8 +184,24 @@ impl Agreement {
         None
     }
 
-    /// Casts this region's vote. Handles [`PeerRequest::Vote`].
-    pub(super) async fn vote(
+    /// Handles [`PeerRequest::Vote`] from a node of the region `proposer`.
+    pub(super) async fn on_proposal(
+        &self,
+        proposer: RegionId,
+        subject: &str,
+        proposal: &Proposal,
+        executor: &dyn Execute,
+    ) -> Result<Vote, RegionError> {
+        if !self.peers.list().is_voter(&proposer) {
+            return Err(RegionError::unavailable(format!(
+                "{proposer} is not a voting region"
+            )));
+        }
+        self.vote(subject, proposal, executor).await
+    }
+
+    /// Casts this region's vote.
+    async fn vote(
         &self,
         subject: &str,
         proposal: &Proposal,
@@ -216,7 +237,9 @@ impl Agreement {
         let stored = store.read(&record)?;
         let mut acceptor = decode(stored.as_ref())?;
         let mut replicated = Vec::new();
-        for region in self.regions.all().into_iter().filter(|region| *region != local) {
+        // A region that has left may have been part of the majority that chose a value.
+        let regions = self.peers.list().entries().iter().map(|entry| entry.id);
+        for region in regions.filter(|region| *region != local) {
             let stored = store.read(&agreement::record_of(subject, region))?;
             replicated.extend(decode(stored.as_ref()).ok());
         }

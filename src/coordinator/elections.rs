@@ -17,8 +17,12 @@ use crate::coordinator::settings_store::{SettingsStore, name_taken};
 use crate::model::errors::RegionError;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Namespace, RegionId};
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::region_list::{Epoch, MemberState};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::{PartitionTable, PartitionView};
+use crate::topology::peer_regions::PeerRegions;
 use crate::wire::{codec, namespace};
 
 /// Time after which a reserved bucket name becomes available again if no bucket was created. Much
@@ -39,6 +43,8 @@ struct Reservation {
 pub(crate) struct Elections {
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) regions: Arc<Regions>,
     pub(crate) settings_store: Arc<SettingsStore>,
@@ -63,23 +69,33 @@ impl Elections {
         let namespace = &self.namespaces.settings_name(namespace);
         let version = self.namespaces.home_version(namespace);
         let mut subject = format!("home:{namespace}");
+        let list = Arc::clone(self.peers.list());
+        let joined = |region| list.entry(&region).map(|entry| entry.joined);
+        // The epoch distinguishes a readmitted region from its former membership.
+        let candidate = (local, joined(local));
         loop {
             let decision = Decision {
                 subject: &subject,
                 instance: version.map_or(0, |version| version.hlc.0),
                 voters: &voters,
             };
-            let Ok(arbiter) = self.decide(decision, &local, executor, deadline).await? else {
-                return Err(RegionError::unavailable(
-                    "this region has not received the namespace's latest configuration: nothing \
-                     was changed; try again",
-                ));
+            let Ok((arbiter, epoch)) = self.decide(decision, &candidate, executor, deadline).await? else {
+                return Err(outdated_error());
             };
-            if self.regions.contains(&arbiter) {
+            if list.state(&arbiter) != Some(MemberState::Removed) && joined(arbiter) <= epoch {
                 return Ok(arbiter);
             }
-            // The winner left the cluster without assigning a home, so elect its successor.
-            subject = format!("home:{namespace}:after:{arbiter}");
+            // The winner has left the cluster. A successor is safe only once any home that the
+            // winner assigned has arrived here, where it fails the precondition of a second one.
+            let has_final_changes =
+                |view: &PartitionView| list.has_final_changes(SYSTEM_PARTITION, &view.vector);
+            if !self.partitions.read(SYSTEM_PARTITION, has_final_changes) {
+                return Err(outdated_error());
+            }
+            subject = format!(
+                "home:{namespace}:after:{arbiter}@{}",
+                epoch.unwrap_or(Epoch::FIRST)
+            );
         }
     }
 
@@ -144,4 +160,11 @@ impl Elections {
             Outcome::Superseded(instance) => Ok(Err(instance)),
         }
     }
+}
+
+fn outdated_error() -> RegionError {
+    RegionError::unavailable(
+        "this region has not received the namespace's latest configuration: nothing was changed; \
+         try again",
+    )
 }

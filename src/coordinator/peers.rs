@@ -69,31 +69,9 @@ impl PeerHandler {
             result: Err(error),
         }
     }
-}
 
-#[async_trait]
-impl PeerRequestHandler for PeerHandler {
-    async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError> {
-        let mut request = match PeerRequest::decode(request)? {
-            PeerRequest::Execute(request) => request,
-            // Status and digest requests bypass admission control.
-            PeerRequest::Status => return Ok(encode_response(&self.inspector.status())),
-            PeerRequest::Digest => return Ok(encode_response(&self.inspector.digest().await)),
-            PeerRequest::ConfirmSettings { change, timeout } => {
-                let confirming = self.confirmations.on_confirm_settings(&from, &change, timeout);
-                return Ok(encode_response(&confirming.await));
-            }
-            PeerRequest::Vote { subject, proposal } => {
-                let voting = self.agreement.vote(&subject, &proposal, self.executor.as_ref());
-                return Ok(encode_response(&voting.await));
-            }
-            PeerRequest::Departure(request) => {
-                return Ok(Box::pin(self.departure_survey.handle(&from, request)).await);
-            }
-            PeerRequest::Chunks(request) => {
-                return Ok(self.local_chunks.handle_chunk_request(&from, request).await);
-            }
-        };
+    /// Executes a forwarded request and returns the encoded response.
+    async fn execute(&self, from: PeerNode, request: &mut Request) -> Bytes {
         let is_same_region = from.region == self.identity.region;
         request.origin = if is_same_region {
             Origin {
@@ -108,8 +86,9 @@ impl PeerRequestHandler for PeerHandler {
         };
         let max_timeout = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX);
         request.timeout = request.timeout.min(max_timeout);
-        let reject = |error| Ok(encode_response(&self.rejection_response(&request, error)));
-        if !is_same_region && !is_client_request(&request) {
+        let request = &*request;
+        let reject = |error| encode_response(&self.rejection_response(request, error));
+        if !is_same_region && !is_client_request(request) {
             let verb = if request.is_read() { "read" } else { "write to" };
             let reason = format!(
                 "region {} is not allowed to {verb} {}: nothing was changed",
@@ -120,10 +99,10 @@ impl PeerRequestHandler for PeerHandler {
         }
         // Authorize again, because the forwarding node may have missed a key revocation or may
         // allow more anonymous access. Forwarding never grants more than the local rules allow.
-        if let Err(error) = self.authorizer.authorize(&request, &PolicyBudget::default()) {
+        if let Err(error) = self.authorizer.authorize(request, &PolicyBudget::default()) {
             return reject(error);
         }
-        let admission = match self.admit_for_peer(&request) {
+        let admission = match self.admit_for_peer(request) {
             Ok(admission) => admission,
             // This node is stopping or was removed. `NotLeader` makes the sender try another node.
             Err(RegionError::Unavailable { .. }) => {
@@ -131,10 +110,10 @@ impl PeerRequestHandler for PeerHandler {
             }
             Err(error) => return reject(error),
         };
-        let response = encode_response(&self.executor.execute(&request, &admission).await);
+        let response = encode_response(&self.executor.execute(request, &admission).await);
         // Write responses are small and must not be rejected after the write has run.
         if !request.is_read() || response.len() <= limits::SMALL_RESPONSE_BYTES_MAX {
-            return Ok(response);
+            return response;
         }
         // The limit is inclusive.
         if response.len() > limits::FORWARDED_RESPONSE_BYTES_MAX {
@@ -145,6 +124,30 @@ impl PeerRequestHandler for PeerHandler {
                 response.len()
             )));
         }
-        admission.count_response(response).or_else(reject)
+        admission.count_response(response).unwrap_or_else(reject)
+    }
+}
+
+#[async_trait]
+impl PeerRequestHandler for PeerHandler {
+    async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError> {
+        Ok(match PeerRequest::decode(request)? {
+            PeerRequest::Execute(mut request) => self.execute(from, &mut request).await,
+            // Status and digest requests bypass admission control.
+            PeerRequest::Status => encode_response(&self.inspector.status()),
+            PeerRequest::Digest => encode_response(&self.inspector.digest().await),
+            PeerRequest::ConfirmSettings { change, timeout } => {
+                let confirming = self.confirmations.on_confirm_settings(&from, &change, timeout);
+                encode_response(&confirming.await)
+            }
+            PeerRequest::Vote { subject, proposal } => {
+                let voting =
+                    self.agreement
+                        .on_proposal(from.region, &subject, &proposal, self.executor.as_ref());
+                encode_response(&voting.await)
+            }
+            PeerRequest::Departure(request) => Box::pin(self.departure_survey.handle(&from, request)).await,
+            PeerRequest::Chunks(request) => self.local_chunks.handle_chunk_request(&from, request).await,
+        })
     }
 }

@@ -159,16 +159,13 @@ impl Settings {
         let mut proposed = change.applied_to(current.clone()).map_err(bucket_error)?;
         self.validate_configuration(namespace, &current, &proposed, subrequests)
             .await?;
-        let (local, executor) = (self.identity.region, subrequests.executor);
-        let decider = match current.home_region {
-            None if proposed.home_region.is_some() && !change.is_forced => {
-                let electing = self
-                    .elections
-                    .elect_arbiter(namespace, executor, election_deadline);
-                Some(Decider::Arbiter(electing.await?))
-            }
-            home => home.map(Decider::Home),
-        };
+        let (local, executor, elections) = (self.identity.region, subrequests.executor, &self.elections);
+        let assigns_home = proposed.home_region.is_some() && !change.is_forced;
+        let mut decider = current.home_region.map(Decider::Home);
+        if decider.is_none() && assigns_home {
+            let electing = elections.elect_arbiter(namespace, executor, election_deadline);
+            decider = Some(Decider::Arbiter(electing.await?));
+        }
         let remote_decider = decider.filter(|decider| decider.region() != local);
         if let Some(decider) = remote_decider.filter(|_| !change.is_forced) {
             return Ok(Some(Configured::Elsewhere(decider)));
@@ -193,9 +190,7 @@ impl Settings {
             .collect();
         if change.claims_global_name {
             writes.push(self.settings_store.claim_global_name(namespace).await?);
-            let reserving = self
-                .elections
-                .reserve_name(namespace, executor, election_deadline);
+            let reserving = elections.reserve_name(namespace, executor, election_deadline);
             reserving.await?;
         }
         if !writes.is_empty() {

@@ -74,16 +74,21 @@ impl Acceptor {
         if ballot < self.promised || (ballot == self.promised && proposal.value.is_none()) {
             return Vote::Outranked(self.promised);
         }
-        self.promised = ballot;
         if let Some(value) = &proposal.value {
-            self.accepted = Some((ballot, value.clone()));
+            (self.promised, self.accepted) = (ballot, Some((ballot, value.clone())));
             return Vote::Granted(None);
         }
         let states = replicated.iter().chain([&*self]);
         let accepted = states
             .filter(|state| state.instance == instance)
             .filter_map(|state| state.accepted.as_ref());
-        Vote::Granted(accepted.filter(|(earlier, _)| *earlier < ballot).max().cloned())
+        match accepted.max().cloned() {
+            Some((later, _)) if later >= ballot => Vote::Outranked(later),
+            latest => {
+                self.promised = ballot;
+                Vote::Granted(latest)
+            }
+        }
     }
 }
 
@@ -123,8 +128,9 @@ mod tests {
     fn new_region_reports_a_value_that_was_chosen_before_it_joined() {
         let mut old = Acceptor::default();
         old.vote(&proposal(1, 5, Some("a")), &[]);
-        let vote = Acceptor::default().vote(&proposal(1, 6, None), &[old]);
-        assert_eq!(vote, Vote::Granted(Some((Ballot(5), "a".into()))));
+        let vote = |ballot| Acceptor::default().vote(&proposal(1, ballot, None), std::slice::from_ref(&old));
+        assert_eq!(vote(4), Vote::Outranked(Ballot(5)));
+        assert_eq!(vote(6), Vote::Granted(Some((Ballot(5), "a".into()))));
     }
 
     #[test]

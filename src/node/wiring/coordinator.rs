@@ -148,9 +148,9 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, groups, partitions, namespaces, homes},
         leader_writes, admitter, writer, settings_store);
     let agreement = component!(Agreement:
-        node.{identity, entropy, peers, local_replica}, admitter, regions, settings_store);
+        node.{identity, entropy, peers, local_replica}, admitter, settings_store);
     let elections = component!(Elections:
-        node.{identity, clock, namespaces}, regions, settings_store, agreement);
+        node.{identity, clock, peers, partitions, namespaces}, regions, settings_store, agreement);
     let settings = component!(Settings:
         node.{identity, namespaces},
         regions, replicas, settings_store, confirmations, buckets, handovers, elections);

@@ -1,6 +1,5 @@
 //! Deletes the values that an erasure's cutoffs cover, in the partitions that this node leads.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::Notify;
@@ -9,9 +8,10 @@ use tokio::time::Instant;
 use crate::coordinator::admitter::Admitter;
 use crate::erasure::records::ErasureRecords;
 use crate::model::erasure::{Deletion, Erasure, Part, Scope};
-use crate::model::ids::{PartitionId, RegionId};
-use crate::model::record::{RecordType, RowId};
+use crate::model::ids::PartitionId;
+use crate::model::record::RowId;
 use crate::model::request::{Operation, Precondition, Transaction, WriteRequest};
+use crate::model::rows::Row;
 use crate::model::vector::VersionVector;
 use crate::partition::PartitionHandle;
 use crate::ports::store::Store;
@@ -50,6 +50,7 @@ impl Deleter {
                     deletion.regions.extend(new.regions);
                     deletion.through.merge(&new.through);
                     deletion.rows += new.rows;
+                    deletion.is_final |= new.is_final;
                 }
                 Err(error) => result = Err(format!("failed to erase rows in partition {partition}: {error}")),
             }
@@ -69,49 +70,47 @@ impl Deleter {
     ) -> Result<Option<Deletion>, Failure> {
         let (database, generation) = (&self.records.database, self.groups.replica_generation(partition));
         let applied = || read_position(database.store.as_ref(), partition).map(|position| position.vector);
-        let regions: BTreeSet<RegionId> = erasure.deletable(partition, &applied()?);
-        if regions.is_empty() || generation.is_none() {
+        let (done, scope) = (erasure.deletion(partition), &erasure.job.scope);
+        if done.is_final || generation.is_none() {
             return Ok(None);
         }
-        let processed = &erasure.deletion(partition).regions | &regions;
-        let cutoff = erasure.cutoff(partition, &processed);
-        let (rows, has_counters) = self.delete_rows(partition, &erasure.job.scope, &cutoff).await?;
+        let regions = erasure.deletable(partition, &applied()?);
+        let rows = self
+            .delete_rows(partition, scope, &erasure.cutoff(partition, &regions))
+            .await?;
         // The barrier must also cover the purges that remove the totals of reset counters.
-        if has_counters && processed.is_superset(&erasure.job.regions) {
-            return Ok((rows > 0).then(|| Deletion {
-                rows,
-                ..Deletion::default()
-            }));
-        }
-        // The stored version vector covers every delete that the scan observed, even a client's.
-        let through = applied()?;
-        let is_valid = self.groups.replica_generation(partition) == generation;
-        Ok(is_valid.then_some(Deletion {
+        let cutoff = erasure.cutoff(partition, &erasure.job.regions);
+        let has_totals = move |_: &RowId, row: &Row| row.has_erased_totals(&cutoff);
+        let is_final = (&done.regions | &regions).is_superset(&erasure.job.regions)
+            && !self.records.has_row(partition, scope, has_totals).await?;
+        let deletion = Deletion {
             regions,
-            through,
+            // The stored version vector covers every delete that the scans observed.
+            through: applied()?,
             rows,
-        }))
+            is_final,
+        };
+        let is_valid = self.groups.replica_generation(partition) == generation;
+        Ok((is_valid && (is_final || !deletion.regions.is_empty())).then_some(deletion))
     }
 
-    /// Returns the number of rows deleted, and whether any counter had erased totals.
+    /// Returns the number of rows deleted.
     async fn delete_rows(
         &self,
         partition: PartitionId,
         scope: &Scope,
         cutoff: &VersionVector,
-    ) -> Result<(u64, bool), Failure> {
-        let (mut rest, mut deleted, mut has_counters) = (Some(RowKey::partition_range(partition)), 0, false);
+    ) -> Result<u64, Failure> {
+        let (mut rest, mut deleted) = (Some(RowKey::partition_range(partition)), 0);
         while let Some(range) = rest.take().filter(|_| !cutoff.is_empty()) {
             let (started, scope, covered) = (Instant::now(), scope.clone(), cutoff.clone());
-            let find = move |store: &dyn Store| erasable_rows(store, &range, &scope, &covered);
+            let is_erased = move |id: &RowId, row: &Row| row.erasure(id.sub_key.as_ref(), &covered).is_some();
+            let find = move |store: &dyn Store| erasable_rows(store, &range, &scope, is_erased);
             let rows;
             (rows, rest) = self.records.database.run(find).await??;
             if rows.is_empty() {
                 continue;
             }
-            has_counters |= rows
-                .iter()
-                .any(|row| row.record.record_type == RecordType::Counter);
             let transaction = Transaction {
                 writes: rows.into_iter().map(|row| erase(row, cutoff)).collect(),
                 idempotency: None,
@@ -125,7 +124,7 @@ impl Deleter {
             deleted += count;
             Throttle::HALF.pause(started).await;
         }
-        Ok((deleted, has_counters))
+        Ok(deleted)
     }
 }
 

@@ -5,6 +5,12 @@ use std::ops::ControlFlow;
 use serde_json::{Value, json};
 
 use crate::api::test_client::TestServer;
+use crate::model::hlc::WallTime;
+use crate::model::ids::{Key, SubKey};
+use crate::model::record::{RecordId, RecordType};
+use crate::model::request::{Action, Request};
+use crate::model::results::QueryResult;
+use crate::model::rows::{Delta, Row};
 use crate::node::test_cluster::objects::content;
 use crate::node::test_cluster::{ClusterNode, TestCluster, check, until, wait_until};
 use crate::ports::store::{Family, Store as _};
@@ -216,6 +222,43 @@ async fn erasing_a_namespace_removes_its_idempotency_records_that_hold_values() 
     let status = erase(&node, "namespace=shop&all=true").await;
     wait_for_status(&node, &status, r#""state":"complete","requested_at""#).await;
     assert_eq!([add("shop").await, add("bank").await], ["", "true"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_newer_concurrent_value_survives_in_the_same_row() {
+    let server = TestServer::start().await;
+    server
+        .body("PUT /v1/data/shop/maps/k/field", format!("\"{SECRET}\""))
+        .await
+        .expect(204);
+    server
+        .body("PUT /v1/data/shop/registers/k", SECRET)
+        .await
+        .expect(204);
+    let written_at = server.node.handles().hybrid_clock.reserve(WallTime::default(), 1);
+    server
+        .call("POST /v1/cluster/erasures?namespace=shop&key=k")
+        .await
+        .expect(202);
+    let (field, value) = (SubKey::new("field").unwrap(), "1".into());
+    server
+        .remote_change("eu-west", "k", Delta::FieldPut { field, value })
+        .await;
+    until(async || server.call("GET /v1/data/shop/registers/k").await.status == 404).await;
+
+    // The value keeps its identity, so that its own region's cutoff can still cover it.
+    let field = server.call("GET /v1/data/shop/maps/k/field").await.expect(200);
+    assert_eq!(field.body, "1");
+    assert!(field.header("etag").ends_with("-eu-west\"") && !field.header("etag").contains('+'));
+    // The tombstone keeps the old timestamp, so that it cannot win against a newer write.
+    let record = RecordId::new(
+        "shop".parse().unwrap(),
+        RecordType::Register,
+        Key::new("k").unwrap(),
+    );
+    let request = Request::new(record.namespace.clone(), Action::Get(record.row()));
+    let read = server.node.executor().execute_direct(&request).await.unwrap();
+    assert!(matches!(read, QueryResult::Row(Row::Register(row)) if row.versions()[0].hlc < written_at));
 }
 
 #[tokio::test]

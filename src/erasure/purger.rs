@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::replicas::Replicas;
@@ -19,6 +19,8 @@ use crate::model::erasure::{Erasure, ErasureId, Keys, NodeProgress, Part, Scope,
 use crate::model::ids::{Namespace, PartitionId};
 use crate::model::partition_set::PartitionScope;
 use crate::model::raft::RaftIndex;
+use crate::model::record::RowId;
+use crate::model::rows::Row;
 use crate::objects::Sweeper;
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use crate::ports::error_chain;
@@ -26,10 +28,10 @@ use crate::ports::store::{Durability, Store, commit};
 use crate::region::LogPurger;
 use crate::storage::NodeChunks;
 use crate::storage::partition::{
-    discard_staged_snapshot, erasable_conflicts, erasable_outcomes, erasable_rows, has_logged,
-    has_raft_entries, has_staged, read_position,
+    discard_staged_snapshot, erasable_conflicts, erasable_outcomes, has_logged, has_raft_entries, has_staged,
+    read_position,
 };
-use crate::supervision::{Activity, Failure, Next, Worker, external};
+use crate::supervision::{Activity, Failure, Next, Throttle, Worker, external};
 use crate::topology::group_table::GroupTable;
 use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::row::{KeyRange, RowKey};
@@ -38,6 +40,9 @@ use crate::wire::keys::staging::Staged;
 /// Maximum wait for a replica to catch up with its leader, which shows that its staged snapshot was
 /// abandoned.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Limits compactions to a quarter of the time, because any tenant's admin can request them.
+const COMPACTION_THROTTLE: Throttle = Throttle::new(3);
 
 /// `None` if a step is finished, or else a description of the condition that it is waiting for.
 type Blocker = Option<String>;
@@ -195,21 +200,19 @@ impl Purger {
     async fn verify_rows(&self, erasure: &Erasure) -> Result<BTreeMap<PartitionId, RaftIndex>, Failure> {
         let mut indexes = BTreeMap::new();
         for &partition in &erasure.partitions {
-            let mut rest = Some(RowKey::partition_range(partition));
-            while let Some(range) = rest.take() {
-                let (scope, cutoff) = (
-                    erasure.job.scope.clone(),
-                    erasure.cutoff(partition, &erasure.job.regions),
+            let cutoff = erasure.cutoff(partition, &erasure.job.regions);
+            // A busy counter can continue an erased series of additions after the reset.
+            let is_erased = move |id: &RowId, row: &Row| {
+                !matches!(row, Row::Counter(_)) && row.erasure(id.sub_key.as_ref(), &cutoff).is_some()
+            };
+            if self
+                .records
+                .has_row(partition, &erasure.job.scope, is_erased)
+                .await?
+            {
+                return Err(
+                    format!("partition {partition} still has erased rows: run `atoll scrub --now`").into(),
                 );
-                let find = move |store: &dyn Store| erasable_rows(store, &range, &scope, &cutoff);
-                let rows;
-                (rows, rest) = self.records.database.run(find).await??;
-                if !rows.is_empty() {
-                    return Err(format!(
-                        "partition {partition} still has erased rows: run `atoll scrub --now`"
-                    )
-                    .into());
-                }
             }
             let last = read_position(self.store(), partition)?.last;
             indexes.extend(last.map(|last| (partition, last.index)));
@@ -323,6 +326,7 @@ pub(super) struct PurgeWorker {
     /// Notified while an erasure is pending.
     pending: Arc<Notify>,
     rounds: BTreeMap<(ErasureId, Stage), Round>,
+    next_compaction: Instant,
 }
 
 impl PurgeWorker {
@@ -331,6 +335,7 @@ impl PurgeWorker {
             purger: Arc::new(purger),
             pending,
             rounds: BTreeMap::new(),
+            next_compaction: Instant::now(),
         }
     }
 }
@@ -357,7 +362,13 @@ impl Worker for PurgeWorker {
                 }
             }
         }
-        if let Err(failure) = purger.compact(&ready).await {
+        let started = Instant::now();
+        if ready.is_empty() || started < self.next_compaction {
+            return result.map(|()| Next::Scheduled).map_err(external);
+        }
+        let compacted = purger.compact(&ready).await;
+        self.next_compaction = Instant::now() + COMPACTION_THROTTLE.delay(started);
+        if let Err(failure) = compacted {
             // Repeat the rounds, because reopening the store may have undone their deferred writes.
             self.rounds.clear();
             for erasure in ready {

@@ -1,4 +1,4 @@
-//! Reads and writes the system records of erasures.
+//! Reads and writes the system records of erasures, and searches the rows in their scopes.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -7,23 +7,25 @@ use std::sync::Arc;
 use crate::coordinator::iam::IamRecords;
 use crate::model::access::Grant;
 use crate::model::change::Content;
-use crate::model::erasure::{Erasure, ErasureId, Part, Receipt};
+use crate::model::erasure::{Erasure, ErasureId, Part, Receipt, Scope};
 use crate::model::errors::RegionError;
-use crate::model::ids::{Key, Namespace, NodeId, RegionId};
+use crate::model::ids::{Key, Namespace, NodeId, PartitionId, RegionId};
 use crate::model::placement::SYSTEM_PARTITION;
-use crate::model::record::RecordType;
+use crate::model::record::{RecordType, RowId};
 use crate::model::region_list::MemberState;
 use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::model::rows::Row;
 use crate::model::workspace::RowSource as _;
-use crate::ports::store::Family;
+use crate::ports::store::{Family, Store};
 use crate::region::Router;
 use crate::storage::Database;
-use crate::storage::partition::{ReadError, StoredRows, scan};
+use crate::storage::partition::{ReadError, StoredRows, erasable_rows, scan};
+use crate::supervision::Failure;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::erasure::{self, PENDING_PREFIX, RECEIPT_PREFIX};
 use crate::wire::keys::names::{Listing, NameKey};
+use crate::wire::keys::row::RowKey;
 
 /// The records of pending erasures.
 #[derive(Default)]
@@ -141,6 +143,26 @@ impl ErasureRecords {
             })
         })?;
         Ok(parts)
+    }
+
+    /// Returns whether any local row of a partition is in the scope and matches `filter`.
+    pub(super) async fn has_row(
+        &self,
+        partition: PartitionId,
+        scope: &Scope,
+        filter: impl Fn(&RowId, &Row) -> bool + Clone + Send + 'static,
+    ) -> Result<bool, Failure> {
+        let mut rest = Some(RowKey::partition_range(partition));
+        while let Some(range) = rest.take() {
+            let (scope, filter) = (scope.clone(), filter.clone());
+            let find = move |store: &dyn Store| erasable_rows(store, &range, &scope, filter);
+            let rows;
+            (rows, rest) = self.database.run(find).await??;
+            if !rows.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Atomically writes `parts` and deletes the records in `deleted`.

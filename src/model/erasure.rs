@@ -115,6 +115,9 @@ pub struct Deletion {
     pub through: VersionVector,
     /// Number of deleted rows.
     pub rows: u64,
+    /// Whether all cutoffs have been processed and the reset counters have been purged. If so,
+    /// `through` is the barrier.
+    pub is_final: bool,
 }
 
 /// The last step that a node has finished.
@@ -235,7 +238,7 @@ impl Erasure {
     /// Returns the region that writes the deletes and the receipt. It is the origin, or the first
     /// of `members` if the origin has left the cluster.
     ///
-    /// If every region wrote deletes, a late delete could win against a client's newer write.
+    /// If every region wrote deletes, counters would be reset repeatedly.
     #[must_use]
     pub fn executor(&self, members: &BTreeSet<RegionId>) -> Option<RegionId> {
         members.get(&self.job.origin).or(members.first()).copied()
@@ -281,6 +284,7 @@ impl Erasure {
         for deletion in self.deletions.values().filter_map(|all| all.get(&partition)) {
             merged.regions.extend(&deletion.regions);
             merged.through.merge(&deletion.through);
+            merged.is_final |= deletion.is_final;
             merged.rows = merged.rows.saturating_add(deletion.rows);
         }
         merged
@@ -305,8 +309,7 @@ impl Erasure {
     pub fn barriers(&self) -> Option<Vectors> {
         let barriers = self.partitions.iter().map(|partition| {
             let deletion = self.deletion(*partition);
-            let is_done = deletion.regions.is_superset(&self.job.regions);
-            is_done.then_some((*partition, deletion.through))
+            deletion.is_final.then_some((*partition, deletion.through))
         });
         barriers.collect()
     }

@@ -82,6 +82,7 @@ fn the_barrier_waits_for_the_writes_and_deletes_of_every_region() {
     let delete = |erasure: &mut Erasure, node: &str, applied: VersionVector| {
         let deletion = Deletion {
             regions: erasure.deletable(PARTITION, &applied),
+            is_final: applied.covers_all(&erasure.cutoff(PARTITION, &erasure.job.regions)),
             through: applied,
             rows: 1,
         };

@@ -12,6 +12,7 @@ use crate::model::limits;
 use crate::model::raft::RaftIndex;
 use crate::model::record::RowId;
 use crate::model::request::WriteEffect;
+use crate::model::rows::Row;
 use crate::model::vector::{Dot, VersionVector};
 use crate::ports::store::{Family, Store, WriteSet};
 use crate::storage::partition::log::commits_from;
@@ -33,13 +34,13 @@ const STEP_DELETIONS_MAX: usize = 256;
 /// Size of the found rows at which a step ends. Deleting the rows reads all of them into one entry.
 const STEP_BYTES: usize = 256 * 1024;
 
-/// Returns the next rows in `range` that have values to erase, and the rest of the range, if any.
-/// The rows belong to one namespace and fit into one transaction.
+/// Returns the next rows in `range` that are in the scope and match `filter`, and the rest of the
+/// range, if any. The rows belong to one namespace and fit into one transaction.
 pub fn erasable_rows(
     store: &dyn Store,
     range: &KeyRange,
     scope: &Scope,
-    cutoff: &VersionVector,
+    filter: impl Fn(&RowId, &Row) -> bool,
 ) -> Result<(Vec<RowId>, Option<KeyRange>), ReadError> {
     let (mut found, mut keys, mut bytes, mut next) = (Vec::<RowId>::new(), 0, 0, None);
     scan(store, Family::Rows, range, |key, value| {
@@ -61,7 +62,7 @@ pub fn erasable_rows(
         keys += 1;
         if scope.covers(&row.record) {
             let stored = decode_row(row.record.record_type, value)?;
-            if stored.has_erased_values(row.sub_key.as_ref(), cutoff) {
+            if filter(&row, &stored) {
                 bytes += key.len() + value.len();
                 found.push(row);
             }

@@ -185,7 +185,8 @@ fn losses(plan: &Recovery) -> Vec<String> {
     }
     if !plan.unreachable_regions.is_empty() {
         lines.push(format!(
-            "WARNING: writes that only {} received are missing until the connection is restored.",
+            "WARNING: writes that only {} received are missing until the connection is restored.\n\
+             Do not add or decommission regions until then.",
             plan.unreachable_regions.join(", ")
         ));
     }

@@ -125,10 +125,17 @@ impl LocalReplica {
     /// Returns whether writes to a partition should wait for changes that were lost in a rollback.
     /// A delete or a precondition would otherwise miss data that is about to be recovered.
     pub fn delays_writes(&self, partition: PartitionId) -> bool {
-        /// Maximum time after startup for which writes wait for lost changes to be recovered.
-        /// Limits the outage if recovery is slow or the peer that has the changes fails.
+        /// Maximum time for which writes wait for lost changes to be recovered, measured from
+        /// startup or from the start of the incarnation. Limits the outage if recovery is slow or
+        /// the peer that has the changes fails.
         const RECOVERY_WAIT_MAX: Duration = Duration::from_secs(15);
-        self.clock.tick().duration_since(self.started_at) < RECOVERY_WAIT_MAX
-            && self.is_missing_local_changes(partition)
+        // The recovery from a lost quorum starts an incarnation without a restart.
+        let is_new_incarnation = || {
+            let started_ms = self.replica_for(partition).incarnation.started_at().as_millis();
+            Duration::from_millis(self.clock.now().as_millis().abs_diff(started_ms)) < RECOVERY_WAIT_MAX
+        };
+        let is_recent = self.clock.tick().duration_since(self.started_at) < RECOVERY_WAIT_MAX
+            || (!self.groups.is_single_node() && is_new_incarnation());
+        is_recent && self.is_missing_local_changes(partition)
     }
 }

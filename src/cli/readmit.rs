@@ -32,6 +32,9 @@ pub(crate) struct ReadmitArgs {
     /// Readmit the region without an export, for example because its disks are lost
     #[arg(long, conflicts_with_all = ["output", "export_only"])]
     no_export: bool,
+    /// A node of the region and its QUIC address; repeat for each node [default: its previous nodes]
+    #[arg(long = "node", value_name = "NAME=HOST:PORT", conflicts_with = "export_only")]
+    nodes: Vec<String>,
 }
 
 /// Summary of an export.
@@ -79,7 +82,7 @@ pub(crate) async fn run(args: ReadmitArgs, context: &mut Context) -> Result<Outc
         let suggested = detail.other_endpoints.iter().filter_map(|url| url.parse().ok());
         let endpoints = context.connection.nodes().into_iter().chain(suggested);
         let member = find_member(endpoints.collect(), region, context).await?;
-        member.change_region(region, "readmit", None, &[]).await?;
+        member.readmit_region(region, &args.nodes).await?;
         let next = "stop all its nodes, empty their data directories and start them again";
         ("joining", format!("region {region} was readmitted: {next}"))
     };

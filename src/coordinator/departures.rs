@@ -24,7 +24,7 @@ use crate::model::ids::{Namespace, RegionId};
 use crate::model::object::ChunkId;
 use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::region_list::{
-    Epoch, FinalChanges, MemberState, RegionList, RegionListError, RegionVectors,
+    Epoch, FinalChanges, MemberState, NodeAddress, RegionList, RegionListError, RegionVectors,
 };
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
@@ -168,14 +168,19 @@ impl Departures {
     }
 
     /// Lets a removed region join again as a learner. Only nodes without data can take part.
-    pub(crate) async fn readmit(&self, region: RegionId, deadline: Instant) -> Result<(), RegionError> {
+    pub(crate) async fn readmit(
+        &self,
+        region: RegionId,
+        nodes: Option<Vec<NodeAddress>>,
+        deadline: Instant,
+    ) -> Result<(), RegionError> {
         let entry = self.peers.list().entry(&region);
         if entry.is_some_and(|entry| entry.state == MemberState::Joining && entry.final_changes.is_some()) {
             return Ok(());
         }
         let transition = |list: &RegionList| {
             let entry = list.entry(&region).ok_or(RegionListError::Unknown(region))?;
-            list.readmit(region, entry.nodes.clone())
+            list.readmit(region, nodes.as_ref().unwrap_or(&entry.nodes).clone())
         };
         self.membership.change(deadline, transition).await.map(drop)
     }

@@ -37,6 +37,8 @@ use crate::wire::region_list::{decode_region_list, encode_region_list};
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for one node to persist the list. Allows for a round trip and a slow fsync.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time that a forced change waits for a majority. Allows for a handshake and a first heartbeat.
+const FORCE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The version vector of every partition.
 pub(crate) type Vectors = BTreeMap<PartitionId, VersionVector>;
@@ -102,8 +104,7 @@ impl Membership {
             let list = self.changeable_list()?;
             let next = transition(&list)?;
             let (mut voters, mut subject): (Vec<RegionId>, _) = (list.voters().collect(), "regions");
-            let reachable: Vec<RegionId> = list.voters().filter(|region| self.is_reachable(region)).collect();
-            if may_force && reachable.len() < list.majority() {
+            if may_force && let Some(reachable) = self.lasting_minority(&list, deadline).await {
                 (voters, subject) = (reachable, "regions-forced");
                 self.publish(deadline).await;
             } else {
@@ -187,6 +188,23 @@ impl Membership {
         *region == self.identity.region || self.peers.region(region).is_some_and(is_up)
     }
 
+    /// Returns the reachable voters if they remain a minority throughout a grace period. A node that
+    /// has just started must not mistake its missing links for failed regions.
+    async fn lasting_minority(&self, list: &RegionList, deadline: Instant) -> Option<Vec<RegionId>> {
+        let now = Instant::now();
+        let until = now + FORCE_GRACE_PERIOD.min(deadline.saturating_duration_since(now) / 2);
+        loop {
+            let reachable: Vec<RegionId> = list.voters().filter(|region| self.is_reachable(region)).collect();
+            if reachable.len() >= list.majority() {
+                return None;
+            }
+            if Instant::now() >= until {
+                return Some(reachable);
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// Waits until it is safe to replace `list` with `next`.
     ///
     /// Only the majorities of consecutive lists intersect. A majority must therefore have stopped
@@ -256,14 +274,15 @@ impl Membership {
     }
 
     /// Returns version vectors that cover every write acknowledged by a majority of `list`. Omits
-    /// the writes of regions that are not in `next`, because an eviction transfers those itself.
+    /// the writes of a region that leaves in `next`, because its departure transfers them.
     async fn acknowledged_writes(&self, list: &RegionList, next: &RegionList) -> Vectors {
         let mut reports: FuturesUnordered<_> =
             list.voters().map(|region| self.region_vectors(region)).collect();
         let mut wanted = Vectors::new();
+        let departs = |region: RegionId| list.is_linked(&region) && !next.is_linked(&region);
         for _ in 0..list.majority() {
             for (partition, vector) in reports.next().await.unwrap_or_default() {
-                let kept = vector.iter().filter(|dot| next.is_linked(&dot.replica.region));
+                let kept = vector.iter().filter(|dot| !departs(dot.replica.region));
                 wanted.entry(partition).or_default().merge(&kept.collect());
             }
         }

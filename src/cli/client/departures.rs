@@ -37,6 +37,15 @@ impl Client {
             .await
     }
 
+    /// Readmits a region. `nodes` replaces its previous nodes, unless it is empty.
+    pub(crate) async fn readmit_region(&self, region: RegionId, nodes: &[String]) -> DetailResult {
+        let nodes = (!nodes.is_empty()).then(|| nodes.join(","));
+        let path = region_path(region)?.segment("readmit")?;
+        let path = path.query_optional("nodes", nodes.as_deref());
+        self.request_json(Method::POST, path, &format!("readmit region {region}"))
+            .await
+    }
+
     pub(crate) async fn cancel_decommission(&self, region: RegionId) -> DetailResult {
         let path = region_path(region)?.segment("decommission")?;
         let operation = format!("cancel the decommission of region {region}");

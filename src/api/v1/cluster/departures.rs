@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use super::unshipped;
+use super::{regions, unshipped};
 use crate::api::endpoints::Parameter::Text;
 use crate::api::endpoints::Verb::{Delete, Get, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
@@ -71,6 +71,11 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Lets a removed region join again. Its nodes must restart with empty data directories.",
         Handler::Operators("region.readmit", |api, http| Box::pin(readmit(api, http))),
     )
+    .query(&[Text(
+        "nodes",
+        "The region's nodes and their QUIC addresses, as comma-separated `NAME=HOST:PORT`. Defaults to \
+         its previous nodes",
+    )])
     .responses(202, "The region may join", json::<RegionDetail>()),
     Endpoint::new(
         Get,
@@ -213,7 +218,9 @@ async fn readmit(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         path::region(http.params[0])?,
         Instant::now() + timeout(api, http)?,
     );
-    api.departures.readmit(region, deadline).await?;
+    api.departures
+        .readmit(region, regions::nodes(http)?, deadline)
+        .await?;
     Ok(responses::json_with_status(
         StatusCode::ACCEPTED,
         &detail(api, region).await?,

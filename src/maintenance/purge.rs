@@ -17,6 +17,7 @@ use crate::model::ids::{PartitionId, RegionId};
 use crate::model::record::RowId;
 use crate::model::region_list::MemberState;
 use crate::model::stability::{AppliedReport, Stability};
+use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle};
 use crate::ports::clock::{Clock as _, ClusterClock};
@@ -25,7 +26,7 @@ use crate::storage::partition::{PurgeBatch, PurgeScan};
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external};
 use crate::topology::group_table::GroupTable;
 use crate::topology::local_replica::LocalReplica;
-use crate::topology::partition_table::PartitionTable;
+use crate::topology::partition_table::{PartitionTable, PartitionView};
 use crate::topology::peer_regions::PeerRegions;
 
 /// Number of partitions that are purged concurrently, which lets their commits share an fsync.
@@ -33,6 +34,10 @@ const PARTITIONS_IN_FLIGHT_MAX: usize = 4;
 /// Number of rounds for which a row must remain due before a region purges it in place of the
 /// partition's assigned region. The assigned region may be unable to write, or to reach this one.
 const TAKEOVER_ROUNDS: u32 = 3;
+/// Time after startup for which a node waits for another region to confirm its clock.
+const CONFIRMATION_WAIT: Duration = Duration::from_secs(10);
+/// Longest plausible time between the last stored timestamp of another region and a restart.
+const UNCONFIRMED_GAP_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Leaves each partition to client writes for half of the time.
 const THROTTLE: Throttle = Throttle::HALF.at_most(Duration::from_millis(100));
 
@@ -40,6 +45,7 @@ const THROTTLE: Throttle = Throttle::HALF.at_most(Duration::from_millis(100));
 pub(crate) struct Purger {
     pub(crate) region: RegionId,
     pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) started_at: Tick,
     pub(crate) database: Database,
     pub(crate) local_replica: Arc<LocalReplica>,
     pub(crate) peers: Arc<PeerRegions>,
@@ -92,19 +98,41 @@ impl Purger {
     /// partitioned region with a fast clock would destroy values that have not expired.
     fn expired_through(&self) -> WallTime {
         let (tick, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
-        let mut micros = self.clock.earlier_time().as_micros();
-        if !self.peers.is_empty() {
-            let offset_ms = self
-                .peers
-                .iter()
-                .filter_map(|peer| peer.clock_offset_ms(tick, timeout_ms))
-                .max();
-            let confirmed =
-                offset_ms.map(|ms| tick.as_micros().saturating_add_signed(ms.saturating_mul(1000)));
-            micros = micros.min(confirmed.unwrap_or(0));
-        }
+        let now = self.clock.earlier_time();
+        let offsets = self
+            .peers
+            .iter()
+            .filter_map(|peer| peer.clock_offset_ms(tick, timeout_ms));
+        let micros = match offsets.max() {
+            Some(ms) => tick.as_micros().saturating_add_signed(ms.saturating_mul(1000)),
+            None if self.peers.voters().is_empty() => now.as_micros(),
+            None => unconfirmed_time(now, self.last_known_time(), tick.duration_since(self.started_at))
+                .as_micros(),
+        };
         let drift = u64::try_from(self.max_clock_drift.as_micros()).unwrap_or(u64::MAX);
-        WallTime::from_micros(micros.saturating_sub(drift))
+        WallTime::from_micros(micros.min(now.as_micros()).saturating_sub(drift))
+    }
+
+    /// Returns the latest stored time that does not depend on the current local clock: a timestamp
+    /// from another region, or the start of a partition's first incarnation.
+    fn last_known_time(&self) -> WallTime {
+        let latest_in = |view: &PartitionView| {
+            let remote = view
+                .timestamps
+                .iter()
+                .filter(|(region, _)| **region != self.region);
+            let first = view
+                .vector
+                .iter()
+                .map(|dot| dot.replica.incarnation.started_at())
+                .min();
+            remote.map(|(_, timestamp)| timestamp.wall()).chain(first).max()
+        };
+        let times = self
+            .partitions
+            .ids()
+            .filter_map(|id| self.partitions.read(id, latest_in));
+        times.max().unwrap_or_default()
     }
 
     /// Returns the stable changes of a partition, and publishes the regions that hold them back.
@@ -174,6 +202,21 @@ impl Purger {
     }
 }
 
+/// Returns the time to assume on a node that has reached no other region since it started `uptime`
+/// ago. The local time `now` counts only if it is plausible, because a clock that is far off also
+/// invalidates certificates and so may be the cause of the isolation.
+fn unconfirmed_time(now: WallTime, last_known: WallTime, uptime: Duration) -> WallTime {
+    let after = |time: WallTime, duration: Duration| {
+        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        WallTime::from_micros(time.as_micros().saturating_add(micros))
+    };
+    let earliest = after(last_known, uptime);
+    match uptime >= CONFIRMATION_WAIT && now <= after(earliest, UNCONFIRMED_GAP_MAX) {
+        true => now,
+        false => earliest.min(now),
+    }
+}
+
 struct PurgeWorker {
     purger: Arc<Purger>,
     progress: Vec<PartitionProgress>,
@@ -192,5 +235,20 @@ impl Worker for PurgeWorker {
             }
         }
         result.map(|()| Next::Scheduled)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unconfirmed_clock_counts_only_if_it_is_plausible() {
+        const DAY: u64 = 24 * 3600;
+        let at = |seconds: u64| WallTime::from_millis(seconds * 1000);
+        for (now, uptime, expected) in [(DAY, 60, DAY), (DAY, 1, 101), (365 * DAY, 60, 160), (50, 60, 50)] {
+            let found = unconfirmed_time(at(now), at(100), Duration::from_secs(uptime));
+            assert_eq!(found, at(expected), "{now} {uptime}");
+        }
     }
 }

@@ -237,6 +237,16 @@ async fn expired_values_release_the_quota_while_purging_is_blocked() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_that_has_reached_no_region_still_discards_expired_values() {
+    let regions = TestCluster::builder().region("eu", 1).region("us", 1);
+    let node = regions.start_isolated().await;
+    node.request_ok(&format!("PUT {}?ttl_seconds=1", path("k")), "v")
+        .await;
+    sleep(Duration::from_secs(16)).await;
+    assert_eq!(purge_status(&node).await["waiting_rows"], 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_round_purges_several_batches_on_a_full_disk_and_spares_live_values() {
     let node = TestCluster::single_node().partitions(1).start_isolated().await;
     node.request_ok(&format!("PUT {}?ttl_seconds=1", path("renewed")), "old")

@@ -11,6 +11,7 @@ use crate::maintenance::{
 use crate::node::wiring::handles::Handles;
 use crate::node::wiring::replication::row_fetcher;
 use crate::partition::PartitionHandle;
+use crate::ports::clock::Clock as _;
 use crate::region::RaftHandles;
 use crate::supervision::Supervisor;
 
@@ -49,6 +50,7 @@ pub(crate) fn start_purge(
     let purger = Purger {
         region: node.identity.region,
         clock: Arc::clone(&node.clock),
+        started_at: node.clock.tick(),
         database: node.database.clone(),
         local_replica: Arc::clone(&node.local_replica),
         peers: Arc::clone(&node.peers),

@@ -39,6 +39,9 @@ pub(crate) struct DecommissionArgs {
     /// Cancel a decommission that is in progress
     #[arg(long, conflicts_with_all = ["successor", "no_wait"])]
     cancel: bool,
+    /// With --cancel: do not require a majority of regions; use this only if they are lost
+    #[arg(long, requires = "cancel")]
+    force: bool,
 }
 
 /// Arguments of `region evict`.
@@ -60,7 +63,7 @@ pub(crate) async fn decommission(args: DecommissionArgs, context: &mut Context) 
         region, successor, ..
     } = args.departure;
     if args.cancel {
-        let (raw, _) = client.cancel_decommission(region).await?;
+        let (raw, _) = client.cancel_decommission(region, args.force).await?;
         context.show(&raw, &format!("region {region} is active again"))?;
         return Ok(Outcome::Success);
     }

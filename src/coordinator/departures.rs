@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::execution::POLL_INTERVAL;
@@ -99,9 +99,17 @@ impl Departures {
     }
 
     /// Returns a leaving region to service. Homes that it has handed over stay where they are.
-    pub(crate) async fn cancel(&self, region: RegionId, deadline: Instant) -> Result<(), RegionError> {
+    pub(crate) async fn cancel(
+        &self,
+        region: RegionId,
+        is_forced: bool,
+        deadline: Instant,
+    ) -> Result<(), RegionError> {
         let transition = |list: &RegionList| list.cancel_decommission(region);
-        self.membership.change(deadline, transition).await.map(drop)
+        match is_forced {
+            true => self.membership.force_change(deadline, transition).await.map(drop),
+            false => self.membership.change(deadline, transition).await.map(drop),
+        }
     }
 
     /// Checks that `region` can be evicted from this region, and changes nothing.
@@ -153,13 +161,12 @@ impl Departures {
         region: RegionId,
         successor: Option<RegionId>,
         is_forced: bool,
-        timeout: Duration,
+        deadline: Instant,
     ) -> Result<(), RegionError> {
         self.check_eviction(region, successor, is_forced).await?;
         if self.peers.list().state(&region) == Some(MemberState::Evicting) {
             return Ok(());
         }
-        let deadline = Instant::now() + timeout;
         let transition = |list: &RegionList| list.evict(region, self.successor(list, region, successor));
         match is_forced {
             true => self.membership.force_change(deadline, transition).await.map(drop),
@@ -259,11 +266,13 @@ impl Departures {
         try_join_all(surveys).await
     }
 
-    /// Removes a fenced region once all linked regions have applied the same changes from it.
+    /// Removes a fenced region once all voters have every change from it that any region has.
     /// Regions that are behind fetch those changes from the others through gap repair.
     async fn remove(&self, list: &RegionList, region: RegionId) -> Result<(), RegionError> {
-        let reports = self.survey(list).await?;
+        let mut reports = self.survey(list).await?;
         let changes = FinalChanges::of(region, reports.iter().map(|(_, vectors)| vectors));
+        // A learner may need hours for its resync, and catches up before it is promoted.
+        reports.retain(|(member, _)| list.is_voter(member));
         check_applied(&reports, region, &changes)?;
         self.commit(list, list.remove(region, &changes)?).await
     }
@@ -306,6 +315,14 @@ impl Departures {
         {
             needs.entry(partition).or_default().merge(&vector);
         }
+        // An earlier successor may have adopted some of the namespaces already.
+        let settings = needs.get(&SYSTEM_PARTITION).cloned().unwrap_or_default();
+        let applied = self
+            .partitions
+            .wait_until(SYSTEM_PARTITION, |view| view.vector.covers_all(&settings));
+        timeout(COMMIT_TIMEOUT, applied).await.map_err(|_| {
+            RegionError::unavailable("the successor has yet to receive the latest namespace settings")
+        })?;
         for orphan in orphans {
             self.handovers
                 .adopt(orphan, &needs, self.executor.as_ref())

@@ -17,7 +17,7 @@ use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
 use crate::model::consensus::REGION_GROUP;
 use crate::model::errors::{Committed, RegionError};
 use crate::model::hlc::{Hlc, HybridClock, check_timestamp};
-use crate::model::ids::RegionId;
+use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
 use crate::model::placement::SYSTEM_PARTITION;
@@ -105,6 +105,9 @@ impl Sessions {
         token: &SessionToken,
         admission: Option<&Admission>,
     ) {
+        if list.has_departed() {
+            self.wait_for_final_changes(list, scope, admission).await;
+        }
         let local_timestamp = token.timestamp(self.identity.region);
         // The session's local changes may have been written on another node of the region.
         while local_timestamp > Hlc::ZERO
@@ -127,8 +130,7 @@ impl Sessions {
                     // Stop waiting for a partition held elsewhere, because the caller will forward
                     // the request. The configuration partition is on every node.
                     (view.is_elsewhere && partition != REGION_GROUP.first)
-                        || (view.covers(token, self.identity.region)
-                            && list.has_final_changes(partition, &view.vector))
+                        || view.covers(token, self.identity.region)
                 };
                 self.partitions.wait_until(partition, is_covered).await;
             }
@@ -147,6 +149,33 @@ impl Sessions {
             biased;
             () = covered => {}
             () = catch_up => {}
+        }
+    }
+
+    /// Waits until this node has the final changes of the removed regions in `list`. Changes that
+    /// no region has anymore, for example after a restore from a backup, are not waited for.
+    async fn wait_for_final_changes(
+        &self,
+        list: &RegionList,
+        scope: PartitionScope,
+        admission: Option<&Admission>,
+    ) {
+        let is_behind = |partition: &PartitionId| {
+            self.partitions.read(*partition, |view| {
+                !view.is_elsewhere && !list.has_final_changes(*partition, &view.vector)
+            })
+        };
+        let behind = || scope.partitions(self.identity.partitions).filter(is_behind);
+        let is_on_peer = |partition| {
+            let mut peers = self.peers.iter();
+            peers.any(|peer| list.has_final_changes(partition, &peer.watermark(partition)))
+        };
+        while behind().next().is_some() {
+            let has_caught_up = self.replicas.catch_up_for_client(scope, admission).await.is_ok();
+            if has_caught_up && !behind().any(is_on_peer) {
+                return;
+            }
+            tokio::time::sleep(SHIPMENT_TIMEOUT).await;
         }
     }
 

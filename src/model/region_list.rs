@@ -124,7 +124,10 @@ pub enum RegionListError {
         state: MemberState,
         action: &'static str,
     },
-    #[error("region {0} is the last active region of this cluster: add another region first")]
+    #[error(
+        "region {0} is the last active region of this cluster: add another region first, or \
+         reactivate a leaving region with `atoll region decommission --cancel`"
+    )]
     LastRegion(RegionId),
     #[error("the nodes of region {region} are not valid: {reason}")]
     Nodes { region: RegionId, reason: String },

@@ -476,3 +476,22 @@ async fn eviction_is_checked_and_needs_force_without_a_majority() {
     reject(&cluster, "us/evict?force=true", 409, "last active region").await;
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn leaving_region_survives_the_loss_of_all_other_regions() {
+    let mut cluster = start(1, 1).await;
+    cluster.stop_node("ap-1").await;
+    let eu = cluster.node("eu-1");
+    eu.request_ok(&format!("POST {EU}/decommission"), "").await;
+    cluster.stop_node("us-1").await;
+    let eu = cluster.node("eu-1");
+    eu.write(&format!("DELETE {EU}/decommission?force=true"), "")
+        .await;
+    for region in ["ap", "us"] {
+        eu.write(&format!("POST /v1/cluster/regions/{region}/evict?force=true"), "")
+            .await;
+    }
+    wait_for_state(eu, "us", "removed").await;
+    assert_eq!(lock(eu, "lock").await, 204);
+    cluster.stop().await;
+}

@@ -30,6 +30,7 @@ use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::local_replica::LocalReplica;
 use crate::topology::peer_node::PeerNode;
+use crate::topology::peer_regions::PeerRegions;
 use crate::wire::keys::staging::{ChunkKey, Staged};
 
 /// Interval between checks for a lost quorum while a partition applies a step.
@@ -46,6 +47,8 @@ pub(super) enum ResyncError {
     Rejected(String),
     #[error("the peer claims changes up to {0}, which the origin region has not written")]
     Unconfirmed(Dot),
+    #[error("the rows may include changes that an eviction has abandoned")]
+    Evicted,
 }
 
 /// Transfers rows from a source into a local partition.
@@ -54,6 +57,7 @@ pub(crate) struct RowImporter {
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) database: Database,
     pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) peers: Arc<PeerRegions>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) handles: Arc<[PartitionHandle]>,
     pub(crate) resync_progress: Arc<Mutex<ResyncProgress>>,
@@ -100,6 +104,16 @@ impl RowImporter {
         let source = PeerNode::from(connection.peer());
         self.wait_for_origin_confirmation(source, partition, &rows.vector())
             .await?;
+        // The rows may have been received before their source was evicted.
+        let list = self.peers.list();
+        if list.is_fenced(&source.region)
+            || rows
+                .vector()
+                .iter()
+                .any(|last| list.is_abandoned(partition, &last))
+        {
+            return Err(ResyncError::Evicted);
+        }
         self.apply_step(partition, ResyncStep::Join).await?;
         Ok(rows.records())
     }

@@ -21,7 +21,7 @@ impl Client {
             .await
     }
 
-    /// Changes a region's membership. `action` is `decommission`, `evict` or `readmit`, and `flags`
+    /// Changes a region's membership. `action` is `decommission` or `evict`, and `flags`
     /// lists the Boolean query parameters to set.
     pub(crate) async fn change_region(
         &self,
@@ -46,8 +46,10 @@ impl Client {
             .await
     }
 
-    pub(crate) async fn cancel_decommission(&self, region: RegionId) -> DetailResult {
-        let path = region_path(region)?.segment("decommission")?;
+    pub(crate) async fn cancel_decommission(&self, region: RegionId, force: bool) -> DetailResult {
+        let path = region_path(region)?
+            .segment("decommission")?
+            .query_optional("force", force.then_some("true"));
         let operation = format!("cancel the decommission of region {region}");
         self.request_json(Method::DELETE, path, &operation).await
     }

@@ -134,7 +134,7 @@ impl RegionList {
         self.depart(region, MemberState::Evicting, successor)
     }
 
-    /// Removes a fenced region. Every linked region must have applied `changes`.
+    /// Removes a fenced region. Every voter must have applied `changes`.
     pub fn remove(&self, region: RegionId, changes: &FinalChanges) -> Result<Self, RegionListError> {
         self.require(region, &[MemberState::Evicting], "removed")?;
         self.amend(region, |entry| {
@@ -170,11 +170,14 @@ impl RegionList {
         best.map_or(region, |entry| entry.id)
     }
 
-    /// Returns the active region that takes over from a departing or departed region.
+    /// Returns the region that takes over from a departing or departed region. A successor that is
+    /// leaving keeps this role until it is fenced, so that two regions never hold the role at once.
     #[must_use]
     pub fn successor(&self, region: RegionId) -> RegionId {
         let departure = self.entry(&region).and_then(|entry| entry.departure);
-        self.choose_successor(region, departure.map_or(region, |departure| departure.successor))
+        let recorded = departure.map(|departure| departure.successor);
+        let recorded = recorded.filter(|successor| self.is_voter(successor));
+        recorded.unwrap_or_else(|| self.choose_successor(region, region))
     }
 
     /// Returns the region that is responsible for the multipart uploads that `region` created.

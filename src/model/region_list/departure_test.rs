@@ -92,6 +92,8 @@ fn successor_must_be_another_active_region() {
         (id("us"), id("eu"))
     );
     assert_eq!(removed().heir(id("eu")), id("us"));
+    let successor_leaving = removed().decommission(id("us"), id("ap")).unwrap();
+    assert_eq!(successor_leaving.heir(id("eu")), id("us"));
     let without_successor = removed().evict(id("us"), id("ap")).unwrap();
     assert_eq!(without_successor.heir(id("eu")), id("ap"));
 }

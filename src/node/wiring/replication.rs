@@ -118,6 +118,7 @@ pub(crate) fn resyncer(node: &Handles, handles: &Arc<[PartitionHandle]>, start_e
             handles: Arc::clone(handles),
         },
         importer: RowImporter {
+            peers: Arc::clone(&node.peers),
             identity: node.identity,
             clock: Arc::clone(&node.clock),
             database: node.database.clone(),

@@ -1,10 +1,7 @@
 //! Endpoints that decommission, evict and readmit regions.
 
-use std::time::Duration;
-
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::{regions, unshipped};
@@ -14,7 +11,6 @@ use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::state::ClusterApi;
-use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::{path, responses};
 use crate::model::ids::RegionId;
 use crate::model::limits;
@@ -44,6 +40,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Cancels a decommission. Homes that have already moved do not move back.",
         Handler::Operators("region.reactivate", |api, http| Box::pin(cancel(api, http))),
     )
+    .query(&[Text("force", "If `true`, does not require a majority of regions")])
     .responses(200, "The region is active again", json::<RegionDetail>()),
     Endpoint::new(
         Post,
@@ -157,11 +154,6 @@ fn successor(http: &HttpRequest<'_>) -> Result<Option<RegionId>, Problem> {
     parsed.map_err(|error| Problem::invalid(format!("in the query: {error}")))
 }
 
-fn timeout(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Duration, Problem> {
-    let timeout = DataHeaders::parse(&api.sessions, http)?.timeout;
-    Ok(timeout.unwrap_or(api.settings.write_timeout))
-}
-
 async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     Ok(responses::json(
         &detail(api, path::region(http.params[0])?).await?,
@@ -169,10 +161,7 @@ async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn decommission(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (region, deadline) = (
-        path::region(http.params[0])?,
-        Instant::now() + timeout(api, http)?,
-    );
+    let (region, deadline) = (path::region(http.params[0])?, regions::deadline(api, http)?);
     api.departures
         .decommission(region, successor(http)?, deadline)
         .await?;
@@ -183,20 +172,19 @@ async fn decommission(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn cancel(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (region, deadline) = (
-        path::region(http.params[0])?,
-        Instant::now() + timeout(api, http)?,
-    );
-    api.departures.cancel(region, deadline).await?;
+    let (region, deadline) = (path::region(http.params[0])?, regions::deadline(api, http)?);
+    api.departures
+        .cancel(region, http.query.flag("force")?, deadline)
+        .await?;
     get(api, http).await
 }
 
 async fn evict(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let (region, successor) = (path::region(http.params[0])?, successor(http)?);
-    let (is_forced, timeout) = (http.query.flag("force")?, timeout(api, http)?);
+    let (is_forced, deadline) = (http.query.flag("force")?, regions::deadline(api, http)?);
     if !http.query.flag("dry_run")? {
         api.departures
-            .evict(region, successor, is_forced, timeout)
+            .evict(region, successor, is_forced, deadline)
             .await?;
         return Ok(responses::json_with_status(
             StatusCode::ACCEPTED,
@@ -214,10 +202,7 @@ async fn evict(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn readmit(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (region, deadline) = (
-        path::region(http.params[0])?,
-        Instant::now() + timeout(api, http)?,
-    );
+    let (region, deadline) = (path::region(http.params[0])?, regions::deadline(api, http)?);
     api.departures
         .readmit(region, regions::nodes(http)?, deadline)
         .await?;

@@ -135,7 +135,8 @@ async fn erased_values_are_in_no_file(nodes: usize) {
         assert_eq!(hits, []);
     }
     // The search can still read the rewritten files.
-    for hits in kill_and_search(&cluster, KEPT) {
+    for node in cluster.nodes() {
+        let hits = search(&node.data(), KEPT);
         assert!(hits.iter().any(|hit| hit.is_encoded), "{hits:?}");
     }
 

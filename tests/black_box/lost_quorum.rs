@@ -9,7 +9,7 @@ async fn region_recovers_from_the_loss_of_two_of_three_nodes() {
     let nodes = cluster.nodes_of("us-east");
     let run = |arguments: &[&str]| atoll(&[arguments, &["--endpoint", &nodes[0].url()]].concat());
     wait_until_writable(&nodes[0]).await;
-    nodes[0].put("kept", "value").await.expect(204);
+    nodes[0].put("kept", "value").await;
     cluster.converged().await;
     let recover = ["node", "recover", "us-east-2", "us-east-3"];
     run(&recover).expect(1).expect_stderr(&["us-east-2 is reachable"]);
@@ -30,7 +30,8 @@ async fn region_recovers_from_the_loss_of_two_of_three_nodes() {
         "{plan}"
     );
     run(&recover).expect(2).expect_stderr(&["nothing was changed"]);
-    nodes[0].put("rejected", "value").await.expect(503);
+    let rejected = nodes[0].call("PUT", "/v1/data/shop/registers/rejected", "value");
+    rejected.await.expect(503);
 
     let output = run(&[&recover[..], &["--yes"]].concat()).expect(0);
     assert!(output.stdout.contains("rebuilt 4 Raft groups"), "{output:?}");

@@ -26,10 +26,10 @@ use crate::wire::heartbeat::{Acknowledgement, NodeHeartbeat};
 use crate::wire::snapshot::SnapshotId;
 
 /// The newest supported protocol version.
-pub const PROTOCOL_VERSION: u16 = 11;
+pub const PROTOCOL_VERSION: u16 = 12;
 /// The oldest supported protocol version. A peer is never sent messages that are newer than the
 /// version it supports.
-pub const PROTOCOL_VERSION_MIN: u16 = 11;
+pub const PROTOCOL_VERSION_MIN: u16 = 12;
 /// Links a commit to the trace contexts of the requests that produced it. The commit is identified
 /// by its partition and the dot (replica ID and sequence number) of its last change.
 pub type TracedCommit = (PartitionId, Dot, Vec<TraceContext>);

@@ -90,6 +90,7 @@ pub(crate) struct Coordinator {
     pub(crate) departures: Arc<Departures>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
     pub(crate) inspector: Arc<Inspector>,
+    #[cfg(test)]
     pub(crate) membership: Arc<Membership>,
     pub(crate) region_admin: Arc<RegionAdmin>,
     pub(crate) node_admin: Arc<NodeAdmin>,
@@ -203,6 +204,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         departures,
         departure_survey,
         inspector,
+        #[cfg(test)]
         membership,
         region_admin,
         node_admin,

@@ -247,7 +247,7 @@ pub(super) fn stored() -> Vec<Seed> {
         [access_key_record(false), access_key_record(true)],
     ));
     let identity = Identity {
-        format_version: 5,
+        format_version: 6,
         cluster: "demo".parse().unwrap(),
         region: "us-east".parse().unwrap(),
         node: "us-east-1".parse().unwrap(),
@@ -262,7 +262,7 @@ pub(super) fn stored() -> Vec<Seed> {
     seeds.extend(valid("identity", [fuzzing::identity_bytes(&identity)]));
     seeds.extend(rejected(
         "identity",
-        [br#"{"format_version":6,"new":[]}"#.to_vec()],
+        [br#"{"format_version":7,"new":[]}"#.to_vec()],
     ));
     seeds
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{ReplicaId, Seq};
 use crate::model::record::{RecordId, Version};
+use crate::model::rows::Collection;
 use crate::model::vector::{Dot, VersionVector};
 
 pub use crate::model::rows::Delta;
@@ -97,7 +98,10 @@ impl Change {
     #[must_use]
     pub fn matches_record_type(&self) -> bool {
         let record_type = self.record.record_type;
-        record_type == self.delta.record_type() && record_type.has_parts() == self.delta.part().is_some()
+        // A change to a set or map that names no part applies to the drop marker.
+        let has_valid_part = record_type.has_parts() == self.delta.part().is_some()
+            || Collection::for_type(record_type).is_some();
+        record_type == self.delta.record_type() && has_valid_part
     }
 
     /// Returns the approximate encoded size of the change within a commit.

@@ -208,6 +208,27 @@ async fn all_versions_and_uploads_are_erased_but_shared_chunks_stay() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn evicting_a_lost_region_completes_the_erasure_of_a_dropped_namespace() {
+    let builder = TestCluster::builder().region("ap", 1).region("eu", 1);
+    let mut cluster = builder.region("us", 1).start().await;
+    cluster.assert_writes_replicate("linked").await;
+    write_all_types(cluster.node("eu-1"), "k", SECRET).await;
+    cluster.converge().await;
+    // Both the dropped generation and the current generation hold the secret.
+    cluster.node("us-1").write("DELETE /v1/data/shop", "").await;
+    write_all_types(cluster.node("us-1"), "k", SECRET).await;
+    cluster.stop_node("eu-1").await;
+
+    let us = cluster.node("us-1");
+    let status = erase(us, "namespace=shop&key=k").await;
+    wait_for_status(us, &status, "region eu has not confirmed").await;
+    us.write("POST /v1/cluster/regions/eu/evict", "").await;
+    wait_for_completion(&cluster, &status).await;
+    assert_eq!(read_all_types(us, "k").await, read_all_types(us, "nobody").await);
+    cluster.stop().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn erasing_a_namespace_removes_its_idempotency_records_that_hold_values() {
     let node = TestCluster::single_node().start_isolated().await;

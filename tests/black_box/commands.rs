@@ -176,3 +176,43 @@ async fn load_reports_and_skips_invalid_lines() {
     assert_eq!(cluster.us().keys("shop").await, ["also good", "good"]);
     assert_eq!(cluster.us().get("also good").await.unwrap(), b"2\twith a tab");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_set_ttls_and_drop_records_and_namespaces() {
+    let cluster = Cluster::start().await;
+    let us = cluster.us().url();
+    let run = |line: &str| {
+        let arguments: Vec<&str> = line.split(' ').chain(["--endpoint", &us]).collect();
+        atoll(&arguments)
+    };
+    for write in [
+        "counter add shop brief --ttl-seconds 1",
+        "set add shop brief x --ttl-seconds 1",
+        "map set shop brief x 1 --ttl-seconds 1",
+        "flag enable shop brief --ttl-seconds 1",
+        "set add shop tags x y",
+        "map set shop user x 1",
+        "put shop k v",
+        "set drop shop tags",
+        "map drop shop user",
+    ] {
+        run(write).expect(0);
+    }
+    tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
+    assert_eq!(run("counter get shop brief").expect(0).stdout, "0\n");
+    run("flag get shop brief").expect(1);
+    for read in [
+        "set members shop brief",
+        "map fields shop brief",
+        "set members shop tags",
+        "map fields shop user",
+    ] {
+        assert_eq!(run(read).expect(0).stdout, "", "{read}");
+    }
+
+    let unconfirmed = run("namespace drop shop").expect(2);
+    assert!(unconfirmed.stderr.contains("--yes"), "{}", unconfirmed.stderr);
+    run("get shop k").expect(0);
+    run("namespace drop shop --yes").expect(0);
+    run("get shop k").expect(1);
+}

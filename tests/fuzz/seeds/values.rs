@@ -11,7 +11,8 @@ use atoll::model::object::{
     upload_part,
 };
 use atoll::model::record::{RecordId, RecordType, RowId, Version};
-use atoll::model::rows::{self, Row};
+use atoll::model::rows::counter::CounterExpiration;
+use atoll::model::rows::{self, Collection, Row};
 use atoll::model::vector::{Dot, VersionVector};
 use bytes::Bytes;
 
@@ -91,7 +92,7 @@ pub(crate) fn content() -> Content {
 
 /// Every kind of delta.
 pub(crate) fn deltas() -> Vec<Delta> {
-    vec![
+    let mut deltas = vec![
         register(ConflictPolicy::Lww, Some(content())),
         Delta::Register {
             policy: ConflictPolicy::Siblings,
@@ -131,6 +132,32 @@ pub(crate) fn deltas() -> Vec<Delta> {
         Delta::UploadRemove {
             part: upload_part("u", 7).unwrap(),
         },
+    ];
+    deltas.extend(expiring_deltas());
+    deltas
+}
+
+/// The deltas that set a TTL or drop a record.
+fn expiring_deltas() -> Vec<Delta> {
+    let expires_at = content().expires_at;
+    vec![
+        Delta::CounterTotals {
+            increments: 1,
+            decrements: 0,
+            is_first: true,
+            expiration: expires_at.map(|at| CounterExpiration {
+                at,
+                others: vec![(replica("eu-west", 2), 5, 0)],
+            }),
+        },
+        Delta::Drop(Collection::Set),
+        Delta::MemberAdd { member: part() }.until(expires_at),
+        Delta::FieldPut {
+            field: part(),
+            value: Bytes::from_static(b"1"),
+        }
+        .until(expires_at),
+        Delta::FlagPut { enabled: false }.until(expires_at),
     ]
 }
 

@@ -440,13 +440,17 @@ async fn region_that_missed_its_removal_cannot_rejoin_with_old_data() {
 #[tokio::test]
 async fn eviction_is_checked_and_needs_force_without_a_majority() {
     let mut cluster = start(1, 1).await;
-    let reject = async |cluster: &TestCluster, target: &str, status, text| {
+    let reject = async |cluster: &TestCluster, target: &str, status: u16, text: &str| {
         let response = cluster
             .node("us-1")
             .request(&format!("POST /v1/cluster/regions/{target}"), &[], "")
             .await;
-        let problem = response.expect(status).json().to_string();
-        assert!(problem.contains(text), "{target}: {problem}");
+        let code = match status {
+            404 => "not_found",
+            409 => "conflict",
+            _ => "unavailable",
+        };
+        response.problem_containing(status, code, text);
     };
     reject(&cluster, "moon/evict", 404, "not a member").await;
     reject(&cluster, "us/evict?force=true", 409, "cannot evict itself").await;

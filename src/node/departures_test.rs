@@ -11,7 +11,7 @@ use crate::model::ids::{Key, PartitionId, ReplicaId};
 use crate::model::record::{RecordId, RecordType};
 use crate::model::vector::VersionVector;
 use crate::node::test_cluster::objects::content;
-use crate::node::test_cluster::{ClusterNode, Disk, TestCluster, check, until, wait_until};
+use crate::node::test_cluster::{ClusterBuilder, ClusterNode, Disk, TestCluster, check, until, wait_until};
 use crate::partition::{Origin, PartitionMessage};
 
 const STRONG: (&str, &str) = ("atoll-consistency", "strong");
@@ -21,10 +21,16 @@ fn register(key: &str) -> String {
     format!("/v1/data/shop/registers/{key}")
 }
 
+fn layout(eu_nodes: usize, us_nodes: usize) -> ClusterBuilder {
+    TestCluster::builder()
+        .region("ap", 1)
+        .region("eu", eu_nodes)
+        .region("us", us_nodes)
+}
+
 /// Starts `ap`, `eu` and `us`, and makes `eu` the home of the namespace `shop`.
 async fn start(eu_nodes: usize, us_nodes: usize) -> TestCluster {
-    let builder = TestCluster::builder().region("ap", 1).region("eu", eu_nodes);
-    let cluster = Box::pin(builder.region("us", us_nodes).start()).await;
+    let cluster = Box::pin(layout(eu_nodes, us_nodes).start()).await;
     cluster
         .node("eu-1")
         .write("PUT /v1/data/shop", r#"{"home_region":"eu"}"#)
@@ -133,8 +139,11 @@ async fn unshipped(node: &ClusterNode) -> Vec<Value> {
     }
 }
 
+/// Adds a fourth region and decommissions `eu` while clients write and compete for locks.
 async fn decommission_under_load(eu_nodes: usize, us_nodes: usize) {
     let mut cluster = start(eu_nodes, us_nodes).await;
+    cluster.config = layout(eu_nodes, us_nodes).region("za", 1).config();
+    Box::pin(cluster.start_new_nodes(&["za-1"])).await;
     let (ap, eu, us) = (cluster.node("ap-1"), cluster.node("eu-1"), cluster.node("us-1"));
     let token = put(eu, "early").await;
     let is_done = Cell::new(false);
@@ -161,6 +170,9 @@ async fn decommission_under_load(eu_nodes: usize, us_nodes: usize) {
         unreachable!()
     };
     let retire = async {
+        us.request_ok("POST /v1/cluster/regions?region=za&nodes=za-1=za-1:2", "")
+            .await;
+        wait_for_state(us, "za", "active").await;
         us.request_ok(&format!("POST {EU}/decommission"), "").await;
         wait_for_state(us, "eu", "removed").await;
         is_done.set(true);

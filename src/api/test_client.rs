@@ -26,6 +26,7 @@ use crate::node::kit::{self, ports_on, surface};
 use crate::node::{Assembly, NodeHooks, NodePorts};
 use crate::partition::{Origin, PartitionMessage};
 use crate::ports::clock::Clock as _;
+use crate::storage::CommitQueue;
 use crate::wire::session::TokenCodec;
 
 /// Two regions of one node each.
@@ -63,6 +64,19 @@ impl TestServer {
     /// Starts a node with an empty store.
     pub(crate) async fn start() -> Self {
         Self::start_on(REGIONS, ports_on(&Arc::default()), surface()).await
+    }
+
+    /// Starts a node whose commits never complete.
+    pub(crate) async fn start_with_hung_disk() -> Self {
+        // The first start stores the region list, which needs a working disk.
+        let store = Arc::default();
+        drop(Self::start_on(REGIONS, ports_on(&store), surface()).await);
+        let ports = NodePorts {
+            // Nothing drains this queue.
+            committer: Arc::new(CommitQueue::default()),
+            ..ports_on(&store)
+        };
+        Self::start_on(REGIONS, ports, surface()).await
     }
 
     /// Starts a node with the given cluster configuration and dependencies.

@@ -7,20 +7,14 @@ use serde_json::json;
 
 use crate::api::test_client::{REGIONS, TestServer};
 use crate::model::health::HealthThresholds;
+use crate::node::NodeHooks;
 use crate::node::kit::{ports_on, surface};
-use crate::node::{NodeHooks, NodePorts};
-use crate::storage::CommitQueue;
 
 const PUT: &str = "PUT /v1/data/shop/registers/k";
 
 #[tokio::test(start_paused = true)]
 async fn probes_report_state_and_reasons() {
-    // Nothing drains this queue, which simulates a hung disk.
-    let ports = NodePorts {
-        committer: Arc::new(CommitQueue::default()),
-        ..ports_on(&Arc::default())
-    };
-    let server = TestServer::start_on(REGIONS, ports, surface()).await;
+    let server = TestServer::start_with_hung_disk().await;
     let healthy = json!({"state": "healthy", "reasons": []});
     for probe in ["ready", "region"] {
         let response = server.call(&format!("GET /health/{probe}")).await.expect(200);

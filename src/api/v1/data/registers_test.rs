@@ -1,14 +1,10 @@
 //! Tests of the register endpoints.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::api::test_client::{REGIONS, TestServer};
-use crate::node::NodePorts;
-use crate::node::kit::{ports_on, surface};
-use crate::storage::CommitQueue;
+use crate::api::test_client::TestServer;
 
 const PUT: &str = "PUT /v1/data/shop/registers/k";
 const GET: &str = "GET /v1/data/shop/registers/k";
@@ -119,12 +115,7 @@ async fn registers_expire_after_their_ttl() {
 
 #[tokio::test(start_paused = true)]
 async fn timed_out_write_has_an_unknown_outcome() {
-    // Nothing drains this queue, so commits never complete.
-    let ports = NodePorts {
-        committer: Arc::new(CommitQueue::default()),
-        ..ports_on(&Arc::default())
-    };
-    let server = TestServer::start_on(REGIONS, ports, surface()).await;
+    let server = TestServer::start_with_hung_disk().await;
     for (target, body) in [
         (PUT, "x"),
         (DELETE, ""),

@@ -173,6 +173,9 @@ impl HistoryTest {
                 "{id} cannot reach the home region: {at_home:?}"
             );
         }
+        // Purging may have resumed since the links came up. Digests are comparable only at equal
+        // version vectors, so the harness compares them instead of the checkers.
+        self.cluster.converged().await;
         let evidence = Evidence {
             operations: self.history.operations(),
             finals,
@@ -197,11 +200,7 @@ impl HistoryTest {
 }
 
 async fn final_region(region: &Region, reads: BTreeMap<RecordId, evidence::Observed>) -> FinalRegion {
-    let digest = region.digest().await;
-    let partitions = digest["partitions"].as_array().unwrap().iter();
     FinalRegion {
-        digest_root: text(&digest["root"]),
-        digests: partitions.map(text).collect(),
         conflict_log: region
             .conflicts()
             .await

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::departure_survey::DepartureSurvey;
@@ -32,6 +31,7 @@ use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
+use crate::topology::signal::Subscription;
 
 /// Interval between checks for unfinished departures. A change of the region list wakes the worker
 /// earlier.
@@ -364,7 +364,7 @@ struct ChunkScan {
 
 struct DepartureWorker {
     departures: Arc<Departures>,
-    changes: watch::Receiver<Epoch>,
+    changes: Subscription,
     chunks: ChunkScan,
     /// The changes that this region had made when it was sealed, with the epoch of that list. Votes
     /// that it casts later must not prolong the wait for other regions.
@@ -410,9 +410,7 @@ impl Worker for DepartureWorker {
     }
 
     async fn notified(&mut self) {
-        if self.changes.changed().await.is_err() {
-            std::future::pending::<()>().await;
-        }
+        self.changes.changed().await;
     }
 }
 

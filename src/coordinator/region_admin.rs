@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::coordinator::membership::Membership;
@@ -20,6 +19,7 @@ use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_region::PeerRegion;
 use crate::topology::peer_regions::PeerRegions;
 use crate::topology::region_table::RegionTable;
+use crate::topology::signal::Subscription;
 
 /// Interval between checks while the list is provisional or a region is joining.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -178,7 +178,7 @@ impl RegionAdmin {
 
 struct Promoter {
     admin: Arc<RegionAdmin>,
-    epochs: watch::Receiver<Epoch>,
+    epochs: Subscription,
 }
 
 impl Worker for Promoter {
@@ -196,6 +196,6 @@ impl Worker for Promoter {
 
     async fn notified(&mut self) {
         // Cannot fail, because `admin` keeps the sender alive.
-        let _ = self.epochs.changed().await;
+        self.epochs.changed().await;
     }
 }

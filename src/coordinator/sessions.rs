@@ -90,8 +90,7 @@ impl Sessions {
             tokio::select! {
                 biased;
                 () = self.wait_for_changes(list, scope, &token, admission), if is_known => return,
-                Ok(()) = changes.changed() => {}
-                else => std::future::pending().await,
+                () = changes.changed() => {}
             }
         }
     }

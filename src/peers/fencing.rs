@@ -51,8 +51,7 @@ impl Fencing {
             if self.fenced.contains(remote.region, remote.member()) {
                 return ConnectionError::Fenced(remote.node);
             }
-            // The channel stays open, because `self.fenced` owns the sender.
-            let _ = changes.changed().await;
+            changes.changed().await;
         }
     }
 
@@ -62,7 +61,7 @@ impl Fencing {
         loop {
             let members = self.fenced.in_local_region();
             if members == confirmed {
-                let _ = changes.changed().await;
+                changes.changed().await;
                 continue;
             }
             let exchange = async {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use tokio::sync::watch;
+use parking_lot::Mutex;
 
 use crate::model::consensus::MemberId;
 use crate::model::ids::RegionId;
@@ -11,6 +11,7 @@ use crate::model::limits;
 use crate::ports::store::{Durability, Family, StoreError, WriteSet};
 use crate::storage::Database;
 use crate::storage::partition::{ReadError, read_value};
+use crate::topology::signal::{Signal, Subscription};
 use crate::wire::fenced::{FencedMembers, decode_fenced, encode_fenced};
 use crate::wire::keys::meta;
 
@@ -23,7 +24,8 @@ pub struct FencedNodes {
     pub region: RegionId,
     local: MemberId,
     database: Database,
-    members: watch::Sender<FencedMembers>,
+    members: Mutex<FencedMembers>,
+    added: Signal,
 }
 
 impl FencedNodes {
@@ -42,12 +44,13 @@ impl FencedNodes {
             region,
             local,
             database,
-            members: watch::Sender::new(stored.unwrap_or_default()),
+            members: Mutex::new(stored.unwrap_or_default()),
+            added: Signal::default(),
         })
     }
 
     pub fn contains(&self, region: RegionId, member: MemberId) -> bool {
-        let members = self.members.borrow();
+        let members = self.members.lock();
         members
             .get(&region)
             .is_some_and(|fenced| fenced.contains(&member))
@@ -60,13 +63,13 @@ impl FencedNodes {
 
     /// Returns the fenced members of the local region.
     pub fn in_local_region(&self) -> BTreeSet<MemberId> {
-        let members = self.members.borrow();
+        let members = self.members.lock();
         members.get(&self.region).cloned().unwrap_or_default()
     }
 
-    /// Returns a receiver that is notified whenever a member is fenced.
-    pub fn subscribe(&self) -> watch::Receiver<FencedMembers> {
-        self.members.subscribe()
+    /// Returns a subscription that is notified whenever a member is fenced.
+    pub fn subscribe(&self) -> Subscription {
+        self.added.subscribe()
     }
 
     /// Fences members of `region` immediately. The returned future reports whether the fence is
@@ -76,26 +79,24 @@ impl FencedNodes {
         region: RegionId,
         added: &BTreeSet<MemberId>,
     ) -> impl Future<Output = Result<(), StoreError>> + use<> {
-        let mut written = None;
-        self.members.send_if_modified(|members| {
-            let fenced = members.entry(region).or_default();
-            let mut all: Vec<MemberId> = fenced.union(added).copied().collect();
-            all.sort_by_key(|member| member.incarnation);
-            let kept: BTreeSet<MemberId> = all.into_iter().rev().take(FENCED_PER_REGION_MAX).collect();
-            for member in kept.difference(fenced) {
-                tracing::warn!(local = %self.local, %region, %member, "fenced a node that was declared lost");
-            }
-            let is_changed = *fenced != kept;
+        let mut members = self.members.lock();
+        let fenced = members.entry(region).or_default();
+        let mut all: Vec<MemberId> = fenced.union(added).copied().collect();
+        all.sort_by_key(|member| member.incarnation);
+        let kept: BTreeSet<MemberId> = all.into_iter().rev().take(FENCED_PER_REGION_MAX).collect();
+        for member in kept.difference(fenced) {
+            tracing::warn!(local = %self.local, %region, %member, "fenced a node that was declared lost");
+        }
+        if *fenced != kept {
             *fenced = kept;
-            // Write an unchanged set too, because an earlier write may have failed. The lock keeps
-            // the writes in order.
-            let mut set = WriteSet::new();
-            set.mark_essential();
-            set.put(Family::Meta, &meta::fenced(), &encode_fenced(members));
-            written = Some(self.database.submit(set, Durability::Synced));
-            is_changed
-        });
-        let written = written.expect("the closure has run");
+            self.added.notify();
+        }
+        // Write an unchanged set too, because an earlier write may have failed. The lock keeps
+        // the writes in order.
+        let mut set = WriteSet::new();
+        set.mark_essential();
+        set.put(Family::Meta, &meta::fenced(), &encode_fenced(&members));
+        let written = self.database.submit(set, Durability::Synced);
         async { written.await.unwrap_or(Err(StoreError::Closed)) }
     }
 

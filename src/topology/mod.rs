@@ -19,3 +19,4 @@ pub mod peer_regions;
 pub mod peer_view;
 pub(crate) mod region_table;
 pub mod salvage;
+pub mod signal;

@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
@@ -15,6 +15,7 @@ use crate::ports::link::Connection;
 use crate::topology::link::Link;
 use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_region::PeerRegion;
+use crate::topology::signal::{Signal, Subscription};
 
 /// Number of missed heartbeats after which a peer is considered unreachable.
 const MISSED_HEARTBEATS_MAX: u32 = 5;
@@ -84,7 +85,7 @@ pub struct PeerRegions {
     /// Head of an append-only chain of the epochs since startup. Membership changes are rare, and
     /// keeping old epochs lets requests borrow the current epoch without locking.
     first: PeerEpoch,
-    epoch: watch::Sender<Epoch>,
+    advanced: Signal,
     timeout_ms: u64,
     clock: Arc<ClusterClock>,
     /// Notified when a peer sends an acknowledgment, and when the epoch changes.
@@ -95,7 +96,7 @@ impl PeerRegions {
     pub(crate) fn new(first: PeerEpoch, heartbeat_interval: Duration, clock: Arc<ClusterClock>) -> Self {
         let timeout = heartbeat_interval * MISSED_HEARTBEATS_MAX;
         Self {
-            epoch: watch::Sender::new(first.list.epoch()),
+            advanced: Signal::default(),
             first,
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             clock,
@@ -131,22 +132,23 @@ impl PeerRegions {
 
     /// Makes `next` the current epoch. Calls must not overlap.
     pub(super) fn advance(&self, next: PeerEpoch) {
-        let epoch = next.list.epoch();
         let is_appended = self.current().next.set(Box::new(next)).is_ok();
         assert!(is_appended, "epochs must advance one at a time");
-        self.epoch.send_replace(epoch);
+        self.advanced.notify();
         self.acknowledged.notify_waiters();
     }
 
-    /// Returns a receiver for the number of the current epoch.
-    pub fn subscribe(&self) -> watch::Receiver<Epoch> {
-        self.epoch.subscribe()
+    /// Subscribes to changes of the epoch.
+    pub fn subscribe(&self) -> Subscription {
+        self.advanced.subscribe()
     }
 
     /// Waits until this node follows a later list than that of `epoch`.
     pub async fn wait_for_epoch_after(&self, epoch: Epoch) {
-        // Cannot fail, because `self` owns the sender.
-        let _ = self.subscribe().wait_for(|current| *current > epoch).await;
+        let mut changes = self.subscribe();
+        while self.list().epoch() <= epoch {
+            changes.changed().await;
+        }
     }
 
     pub fn list(&self) -> &Arc<RegionList> {

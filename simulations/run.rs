@@ -35,7 +35,7 @@ use crate::regions::RegionOperator;
 use crate::uploads::Uploads;
 use crate::workload::{Client, HOME_NAMESPACE, History, SIBLINGS_NAMESPACE, configure};
 use crate::world::network::{Path, Paths};
-use crate::world::recorder::Events;
+use crate::world::recorder::{Events, Record};
 use crate::world::site::{Site, sites_of};
 use crate::world::{CallResult, Gateway, World, time};
 
@@ -125,13 +125,8 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
         None => run_workload(mix, &mut world, (&mut chaos, &mut nodes, &mut regions), &history),
     };
     let finals = gather(&mut world, &history);
-    let (simulated, recorder) = (world.now().elapsed(), world.recorder().clone());
     let outcome = expected.map(|expected| expected.observe(&world));
-    drop(world);
-    for panic in PANICS.take() {
-        recorder.report_violation("panics", panic);
-    }
-    let record = recorder.finish();
+    let (simulated, record) = shut_down(world);
     let evidence = Evidence {
         operations: history.operations(),
         finals,
@@ -165,14 +160,19 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     }
 }
 
-/// Ends a run of [`crate::departures`], whose checks have already reported to the recorder.
-fn departure_report(mix: &Mix, world: World, operations: usize) -> Report {
+/// Stops all nodes, and returns the simulated time and the run's record.
+fn shut_down(world: World) -> (Duration, Record) {
     let (simulated, recorder) = (world.now().elapsed(), world.recorder().clone());
     drop(world);
     for panic in PANICS.take() {
         recorder.report_violation("panics", panic);
     }
-    let record = recorder.finish();
+    (simulated, recorder.finish())
+}
+
+/// Ends a run of [`crate::departures`], whose checks have already reported to the recorder.
+fn departure_report(mix: &Mix, world: World, operations: usize) -> Report {
+    let (simulated, record) = shut_down(world);
     Report {
         seed: mix.seed,
         nodes: mix.nodes,

@@ -113,11 +113,7 @@ impl World {
             let machine = Machine {
                 site,
                 // Only a joining region's configuration lists that region.
-                cluster: Arc::clone(if cluster.region(&site.region).is_ok() {
-                    &cluster
-                } else {
-                    &machines
-                }),
+                cluster: Arc::clone(cluster.region(&site.region).map_or(&machines, |_| &cluster)),
                 disk: Arc::new(SimDisk::new(site, mix.disk, dice, recorder.clone())),
                 clock: Arc::default(),
                 fabric: fabric.clone(),

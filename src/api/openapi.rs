@@ -242,6 +242,7 @@ fn is_admitted(endpoint: &Endpoint) -> bool {
     )
 }
 
+#[expect(clippy::too_many_lines, reason = "a table with one entry per header")]
 fn response_headers(endpoint: &Endpoint) -> Value {
     let mut headers = Map::new();
     let mut add = |applies: bool, name: &str, description: &str| {

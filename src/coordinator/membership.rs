@@ -127,7 +127,7 @@ impl Membership {
                 .agreement
                 .decide(decision, proposal, self.executor.as_ref(), deadline)
                 .await;
-            let Outcome::Chosen(chosen) = outcome.map_err(outcome_unknown)? else {
+            let Outcome::Chosen(chosen) = outcome.map_err(|error| outcome_unknown(&error))? else {
                 // The next round fetches the newer list from the voters.
                 if Instant::now() >= deadline {
                     return Err(RegionError::unavailable(
@@ -395,7 +395,7 @@ impl Membership {
 }
 
 /// Adds that a proposal without a majority may still be chosen in a later round.
-fn outcome_unknown(error: RegionError) -> RegionError {
+fn outcome_unknown(error: &RegionError) -> RegionError {
     RegionError::Unavailable {
         reason: format!("{error}: the change may still take effect; check `atoll region list`"),
         outcome_unknown: true,

@@ -232,6 +232,37 @@ impl Settings {
         Ok(Configured::Stored(self.namespaces.get(namespace)))
     }
 
+    fn validate_home(
+        &self,
+        current: &NamespaceConfiguration,
+        proposed: &NamespaceConfiguration,
+    ) -> Result<(), RegionError> {
+        if let Some(home) = &proposed.home_region
+            && !self.regions.contains(home)
+        {
+            return Err(RegionError::Invalid(format!(
+                "home_region {home:?} is not a region of this cluster; use a region from \
+                 `atoll region list`, or null"
+            )));
+        }
+        if let Some(home) = proposed.home_region
+            && current.home_region != Some(home)
+            && self.regions.peers.list().state(&home) == Some(MemberState::Leaving)
+        {
+            return Err(RegionError::Conflict(format!(
+                "region {home} is being decommissioned and cannot become a home region; use another region"
+            )));
+        }
+        if proposed.writes_at_home && proposed.home_region.is_none() {
+            return Err(RegionError::Invalid(
+                "mode \"home_writes\" needs a home_region to execute the writes; specify a \
+                 region from `atoll region list`, or set mode to null"
+                    .to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
     async fn validate_configuration(
         &self,
         namespace: &Namespace,
@@ -267,29 +298,7 @@ impl Settings {
                     .to_owned(),
             ));
         }
-        if let Some(home) = &proposed.home_region
-            && !self.regions.contains(home)
-        {
-            return Err(RegionError::Invalid(format!(
-                "home_region {home:?} is not a region of this cluster; use a region from \
-                 regions.toml, or null"
-            )));
-        }
-        if let Some(home) = proposed.home_region
-            && current.home_region != Some(home)
-            && self.regions.peers.list().state(&home) == Some(MemberState::Leaving)
-        {
-            return Err(RegionError::Conflict(format!(
-                "region {home} is being decommissioned and cannot become a home region; use another region"
-            )));
-        }
-        if proposed.writes_at_home && proposed.home_region.is_none() {
-            return Err(RegionError::Invalid(
-                "mode \"home_writes\" needs a home_region to execute the writes; specify a \
-                 region from regions.toml, or set mode to null"
-                    .to_owned(),
-            ));
-        }
+        self.validate_home(current, proposed)?;
         if proposed.conflict_policy == ConflictPolicy::Custom {
             return Err(RegionError::Invalid(
                 "no handler is registered for a custom conflict policy; use lww or siblings".to_owned(),

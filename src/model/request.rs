@@ -133,13 +133,11 @@ impl Request {
     pub fn required_permissions(&self) -> impl Iterator<Item = AccessRequest<'_>> {
         let read = match &self.action {
             Action::Write(_) => None,
-            Action::Configure(change, _) if change.is_drop => Some(AccessRequest::for_namespace(
-                Permission::DropNamespace,
-                &self.namespace,
-                None,
-            )),
-            Action::Configure(..) => {
-                let permission = self.effective_permission(Permission::ConfigureNamespace);
+            Action::Configure(change, _) => {
+                let permission = match change.is_drop {
+                    true => Permission::DropNamespace,
+                    false => self.effective_permission(Permission::ConfigureNamespace),
+                };
                 Some(AccessRequest::for_namespace(permission, &self.namespace, None))
             }
             Action::Get(RowId { record, .. }) | Action::Read(Query::Parts(record, _)) => {

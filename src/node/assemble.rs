@@ -100,6 +100,7 @@ pub struct Assembly {
 
 impl Assembly {
     /// Builds and starts the node's components.
+    #[expect(clippy::too_many_lines, reason = "the startup order reads best as one list")]
     pub async fn start(
         cluster: &ClusterConfig,
         identity: &Identity,

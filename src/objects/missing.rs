@@ -234,7 +234,7 @@ impl MissingObjects {
             let (replicator, ids) = (&self.0.records.replicator, &ids);
             match source {
                 Some(source) => {
-                    responses.push(async move { (*node, replicator.probe_chunks(source, ids).await) })
+                    responses.push(async move { (*node, replicator.probe_chunks(source, ids).await) });
                 }
                 None => unreachable.push(*node),
             }

@@ -226,7 +226,11 @@ impl Resyncer {
         let (mut plan, mut waits_for) = (ResyncPlan::default(), Vec::new());
         let (mut empty_count, mut lagging_count) = (0, 0);
         let (now, region) = (self.clock.tick(), self.identity.region);
-        let waited_ms = now.millis_since(state.started);
+        // Give links time to connect, so that a running region with data overrides the operator's
+        // declaration.
+        let may_start_empty = self.start_empty
+            && self.surveyor.peers.current().is_local_voter()
+            && now.millis_since(state.started) >= limits::INCARNATION_CHECK_TIMEOUT_MS;
         // Source of a partition that is skipped in this round because of backoff.
         let mut backoff_source = None;
         let failures = &mut state.failures;
@@ -270,15 +274,7 @@ impl Resyncer {
                         .extend(connection.map(|connection| (partition, source, connection)));
                 }
                 ResyncDecision::Empty => plan.empty.push(partition),
-                // Give links time to connect, so that a running region with data overrides the
-                // operator's declaration.
-                ResyncDecision::WaitFor(_)
-                    if self.start_empty
-                        && self.surveyor.peers.current().is_local_voter()
-                        && waited_ms >= limits::INCARNATION_CHECK_TIMEOUT_MS =>
-                {
-                    plan.empty.push(partition);
-                }
+                ResyncDecision::WaitFor(_) if may_start_empty => plan.empty.push(partition),
                 ResyncDecision::WaitFor(regions) => waits_for = regions,
             }
         }

@@ -153,7 +153,7 @@ pub(super) fn all_needed_by(
                 Some(Referrer::Row(row)) => rows.push(row),
                 // Manifests are not nested, and each also lists itself.
                 Some(Referrer::Manifest(manifest)) if next == *chunk && manifest != next => {
-                    pending.push(manifest)
+                    pending.push(manifest);
                 }
                 _ => {}
             }

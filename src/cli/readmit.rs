@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{BufWriter, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -139,7 +140,7 @@ async fn export(client: &Client, region: RegionId, path: PathBuf) -> Result<Expo
     // Request the first page first, so that a rejected request leaves no file behind.
     let mut page = client.unshipped(region, None).await?;
     let failed = |source| CliError::file("write", &path, source);
-    let file = File::create_new(&path).map_err(|source| CliError::file("create", &path, source))?;
+    let file = create_private(&path).map_err(|source| CliError::file("create", &path, source))?;
     let (mut file, mut exported) = (BufWriter::new(file), Exported::default());
     loop {
         for mut write in page.writes {
@@ -181,7 +182,7 @@ async fn save_object(
         .parent()
         .map_or(Ok(()), fs::create_dir_all)
         .map_err(failed)?;
-    let mut file = File::create_new(target).map_err(failed)?;
+    let mut file = create_private(target).map_err(failed)?;
     let download = async {
         for id in ids.iter().filter_map(Value::as_str) {
             let bytes = client.unshipped_chunk(region, id).await?;
@@ -207,4 +208,13 @@ async fn save_object(
         }
         Err(error) => Err(error),
     }
+}
+
+/// Creates a file that only its owner can read, because an export holds every tenant's data.
+fn create_private(path: &Path) -> std::io::Result<File> {
+    File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
 }

@@ -131,7 +131,7 @@ fn progress(region: &Region, partitions: u16) -> String {
         _ if region.ready_partitions < usize::from(partitions) => {
             format!("{} of {partitions} partitions are ready", region.ready_partitions)
         }
-        _ if region.behind_changes > 0 => format!("{} changes behind", region.behind_changes),
+        _ if region.behind_changes > 0 => format!("{} behind", text::plural(region.behind_changes, "change")),
         _ => "up to date".to_owned(),
     }
 }

@@ -257,7 +257,7 @@ mod tests {
         assert_eq!(problem.detail(), "it is larger than the limit of 5 bytes");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn stalled_body_times_out() {
         let stalled = Body::from_stream(futures_util::stream::pending::<Result<Bytes, std::io::Error>>());
         let mut body = RequestBody::new(stalled, Duration::from_millis(10));

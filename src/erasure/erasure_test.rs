@@ -161,10 +161,13 @@ async fn a_stopped_node_is_named_and_finishes_after_a_restart() {
 
     let status = erase(&cluster[0], "namespace=acme%2F&all=true").await;
     let pending = wait_for_status(&cluster[1], &status, "node us-5 has not reported").await;
-    assert_eq!(
-        (&pending["state"], &pending["deleted_rows"]),
-        (&json!("pending"), &json!(20))
-    );
+    assert_eq!(pending["state"], "pending");
+    // The count omits deletes whose outcome was unknown during a leader change, so read every key.
+    assert_ne!(pending["deleted_rows"], 0);
+    for number in 0..20 {
+        let path = format!("acme%2Fshop-{}/registers/{number}", number % 2);
+        assert_eq!(read(&cluster[0], &path).await, "absent");
+    }
     cluster.stop_node("us-1").await;
     cluster.start_nodes(&["us-1", "us-5"]).await;
     wait_for_completion(&cluster, &status).await;

@@ -137,11 +137,15 @@ async fn a_million_deleted_and_expired_keys_leave_no_trace() {
             check(bytes < 4 << 20, format!("{bytes} bytes"))
         })
         .await;
-        let (purged, empty) = (
-            fastest_listing(region, "shop").await,
-            fastest_listing(region, "empty").await,
-        );
-        assert!(purged < 2 * empty, "{purged:?}, but {empty:?} when empty");
+        wait_long("listing is as fast as in an empty namespace", async || {
+            let purged = fastest_listing(region, "shop").await;
+            let empty = fastest_listing(region, "empty").await;
+            check(
+                purged < 2 * empty,
+                format!("{purged:?}, but {empty:?} when empty"),
+            )
+        })
+        .await;
     }
     cluster.stop_and_verify().await;
 }

@@ -41,6 +41,7 @@ pub(crate) struct Erasure {
     #[schema(format = DateTime)]
     pub(crate) requested_at: String,
     /// Number of deleted registers, counters, flags, members, fields, object versions and parts.
+    /// Can be too low if a node failed during the erasure.
     pub(crate) deleted_rows: u64,
     /// The progress in each region.
     pub(crate) regions: Vec<ErasureRegion>,

@@ -11,11 +11,12 @@ use atoll::model::record::RecordId;
 use atoll::model::rows::LossReason;
 use atoll::model::vector::VersionVector;
 use atoll::ports::store::{Family, Store as _};
+use atoll::storage::partition::read_state;
 use atoll::wire::keys::conflict_log::ConflictLogKey;
 use atoll::wire::keys::meta;
 use atoll::wire::keys::names::NameKey;
 use atoll::wire::keys::row::RowKey;
-use atoll::wire::values::{ConflictLogEntry, decode_conflict_log_entry, decode_partition_state};
+use atoll::wire::values::{ConflictLogEntry, decode_conflict_log_entry};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 
@@ -178,13 +179,11 @@ fn collect_node(world: &World, site: Site) -> Result<BTreeMap<PartitionId, Repli
         }
         replica.scanned = scanned.root();
         replica.digest = handles.partitions.read(*partition, |view| view.digest_root);
+        let state = read_state(disk.contents(), *partition).map_err(|error| error.to_string())?;
         let stored = disk
             .contents()
             .get(Family::Meta, &meta::partition_state(*partition));
-        if let Some(bytes) = stored.map_err(|error| error.to_string())? {
-            let state = decode_partition_state(&bytes).map_err(|error| error.to_string())?;
-            replica.vector = Some(state.vector);
-        }
+        replica.vector = stored.map_err(|error| error.to_string())?.map(|_| state.vector);
     }
     Ok(replicas)
 }

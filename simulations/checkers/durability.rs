@@ -240,7 +240,10 @@ fn lost_everywhere(journal: &Journal<'_>) -> Vec<ChangeNumber> {
             changes.iter().any(|other| {
                 journal.are_concurrent(change, *other)
                     && journal.rank(*other) > journal.rank(change)
-                    && !matches!(journal.change(*other).delta, Delta::Purge(_))
+                    && !matches!(
+                        journal.change(*other).delta,
+                        Delta::Purge(_) | Delta::CounterFold(_)
+                    )
                     && is_equal(journal, *other, change)
             })
         };

@@ -159,7 +159,12 @@ impl<'a> Expected<'a> {
     fn is_stored(&self, number: RowNumber) -> bool {
         let record = self.journal.record(self.journal.row(number).record).id;
         let mut changes = self.journal.row(number).changes.iter();
-        let is_purge = |change: &ChangeNumber| matches!(self.journal.change(*change).delta, Delta::Purge(_));
+        let is_purge = |change: &ChangeNumber| {
+            matches!(
+                self.journal.change(*change).delta,
+                Delta::Purge(_) | Delta::CounterFold(_)
+            )
+        };
         match &self.states[number.0] {
             RowState::Total(_) => true,
             RowState::Live(_) if record.record_type == RecordType::Counter => !changes.any(is_purge),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use atoll::model::change::{Commit, Delta};
 use atoll::model::hlc::Hlc;
-use atoll::model::ids::{LogIndex, Namespace, PartitionId, RegionId};
+use atoll::model::ids::{LogIndex, Namespace, PartitionId, RegionId, ReplicaId};
 use atoll::model::partition::PartitionState;
 use atoll::model::raft::{RaftIndex, RaftNodeId, Term};
 use atoll::model::replication::leadership::LeadershipClaim;
@@ -73,6 +73,8 @@ struct State {
     /// Decoded commits by content hash. A commit has the same bytes in every log, so it is decoded
     /// once.
     commits: HashMap<blake3::Hash, Arc<Commit>>,
+    /// The complete causal context of each replica's first commit.
+    first_contexts: BTreeMap<(PartitionId, ReplicaId), VersionVector>,
     /// The first writer and the commit at each log position, for multi-node regions.
     by_position: BTreeMap<(RegionId, PartitionId, LogIndex), (Site, Arc<Commit>)>,
     /// The latest term in which each partition had a leader, for multi-node regions.
@@ -83,6 +85,18 @@ struct State {
 }
 
 impl State {
+    /// Adds the changes that precede the first commit of each replica in `pruned`. Does not use the
+    /// lineage, which is under test.
+    fn causal_closure(&self, partition: PartitionId, pruned: &VersionVector) -> VersionVector {
+        let contexts = pruned
+            .iter()
+            .filter_map(|dot| self.first_contexts.get(&(partition, dot.replica)));
+        contexts
+            .flat_map(VersionVector::iter)
+            .chain(pruned.iter())
+            .collect()
+    }
+
     fn log(&mut self, region: RegionId, partition: PartitionId, index: LogIndex, commit: Arc<Commit>) {
         self.order += 1;
         self.evidence.logged.push(Logged {
@@ -321,7 +335,7 @@ impl Recorder {
     }
 
     fn record_log_entry(&self, site: Site, key: &[u8], value: &[u8]) {
-        let (key, commit) = match (LogKey::decode(key), self.decode_cached(value)) {
+        let (key, commit) = match (LogKey::decode(key), self.decode_cached(key, value)) {
             (Ok(key), Ok(commit)) => (key, commit),
             (Err(error), _) | (_, Err(error)) => {
                 let detail = format!("{site} wrote an undecodable log entry: {error}");
@@ -341,19 +355,35 @@ impl Recorder {
             commit.hlc,
             commit.deps
         ));
+        if commit
+            .changes
+            .iter()
+            .any(|change| matches!(change.delta, Delta::CounterFold(_)))
+        {
+            self.reached("counter folded");
+        }
         self.record_handover(site.region, &commit);
         self.state
             .lock()
             .log(site.region, key.partition, key.index, commit);
     }
 
-    fn decode_cached(&self, bytes: &[u8]) -> Result<Arc<Commit>, DecodeError> {
-        let hash = blake3::hash(bytes);
+    /// Decodes a log entry and restores the dependencies that were pruned from it.
+    fn decode_cached(&self, key: &[u8], bytes: &[u8]) -> Result<Arc<Commit>, DecodeError> {
+        let (hash, partition) = (blake3::hash(bytes), LogKey::decode(key)?.partition);
         let mut state = self.state.lock();
         if let Some(known) = state.commits.get(&hash) {
             return Ok(Arc::clone(known));
         }
-        let commit = Arc::new(decode_commit(bytes)?);
+        let mut commit = decode_commit(bytes)?;
+        let explicit = commit.deps.iter().chain([commit.change_meta(0).dot]).collect();
+        commit.deps = state.causal_closure(partition, &explicit).without(&commit.origin);
+        if commit.first_seq == 1 {
+            state
+                .first_contexts
+                .insert((partition, commit.origin), commit.deps.clone());
+        }
+        let commit = Arc::new(commit);
         state.commits.insert(hash, Arc::clone(&commit));
         Ok(commit)
     }
@@ -407,6 +437,7 @@ impl Recorder {
                 "{site} resynced partition {partition} up to {vector:?}"
             ));
             let mut state = self.state.lock();
+            let vector = state.causal_closure(partition, &vector);
             let commit_id = |logged: &Logged| (logged.commit.origin, logged.commit.first_seq);
             let all = state.evidence.logged.iter();
             let all = all.filter(|logged| logged.partition == partition);

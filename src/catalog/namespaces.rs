@@ -26,6 +26,7 @@ use crate::model::usage::Quota;
 use crate::model::vector::{Dot, VersionVector};
 use crate::ports::store::Store;
 use crate::storage::partition::ReadError;
+use crate::wire::agreement;
 use crate::wire::codec::DecodeError;
 use crate::wire::namespace::{self, StoredDot, StoredHome, StoredSetting, StoredTakeover};
 
@@ -120,8 +121,12 @@ impl NamespaceCatalog {
         !stored.is_whole_tenant() && stored.generation() < self.generations.read().current(stored)
     }
 
-    /// Returns whether a system record is a setting of a dropped generation.
+    /// Returns whether a system record is a setting of a dropped generation, or a vote on its home
+    /// region.
     pub fn is_dropped_setting(&self, record: &RecordId) -> bool {
+        if let Some(stored) = agreement::namespace_of(record) {
+            return self.is_dropped(&stored);
+        }
         let setting = namespace::namespace_of(record).zip(namespace::generation_of(record));
         setting
             .is_some_and(|(namespace, generation)| generation < self.generations.read().current(&namespace))
@@ -166,9 +171,9 @@ impl NamespaceCatalog {
             if entry.is_some_and(|entry| entry.configuration.bucket.is_some()) {
                 self.index_bucket(&name, None);
             }
-            self.has_dropped_settings.store(true, Ordering::Release);
         }
         generations.advance(&namespace, generation);
+        self.has_dropped_settings.store(true, Ordering::Release);
         self.has_dropped_rows.store(true, Ordering::Release);
     }
 
@@ -312,6 +317,8 @@ impl Catalog for NamespaceCatalog {
 
     fn apply_record(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
         let Some(namespace) = namespace::namespace_of(record) else {
+            self.has_dropped_settings
+                .fetch_or(self.is_dropped_setting(record), Ordering::AcqRel);
             return Ok(());
         };
         // Settings are deleted only after their generation was dropped.

@@ -67,6 +67,19 @@ pub(crate) async fn decommission(args: DecommissionArgs, context: &mut Context) 
         context.show(&raw, &format!("region {region} is active again"))?;
         return Ok(Outcome::Success);
     }
+    let regions = client.regions().await?.1.regions;
+    let mut active = regions.iter().filter(|found| found.state == "active");
+    if active
+        .clone()
+        .any(|found| found.region == region.as_str() && found.epoch.is_some())
+        && let Some(other) = active.find(|found| found.epoch.is_none())
+    {
+        return Err(CliError::Input(format!(
+            "region {} is unreachable, so it cannot receive the data of {region} and nothing was \
+             changed: start it, or evict it if it is permanently lost",
+            other.region
+        )));
+    }
     client
         .change_region(region, "decommission", successor, &[])
         .await?;

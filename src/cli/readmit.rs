@@ -60,7 +60,7 @@ pub(crate) async fn run(args: ReadmitArgs, context: &mut Context) -> Result<Outc
             .unwrap_or_else(|| format!("{region}-unshipped.jsonl").into());
         let summary = export(&client, region, path).await?;
         note(&format!(
-            "exported {} to {}",
+            "exported {} to {}; erasures since the eviction do not apply to this file",
             text::plural(summary.writes, "unshipped write"),
             summary.file.display()
         ));

@@ -23,7 +23,7 @@ use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::{PartitionTable, PartitionView};
 use crate::topology::peer_regions::PeerRegions;
-use crate::wire::{codec, namespace};
+use crate::wire::{agreement, codec, namespace};
 
 /// Time after which a reserved bucket name becomes available again if no bucket was created. Much
 /// longer than the usual request timeout plus replication lag.
@@ -68,7 +68,7 @@ impl Elections {
         // The versions of different generations are unrelated.
         let namespace = &self.namespaces.settings_name(namespace);
         let version = self.namespaces.home_version(namespace);
-        let mut subject = format!("home:{namespace}");
+        let mut subject = agreement::home_subject(namespace);
         let list = Arc::clone(self.peers.list());
         let joined = |region| list.entry(&region).map(|entry| entry.joined);
         // The epoch distinguishes a readmitted region from its former membership.
@@ -93,7 +93,8 @@ impl Elections {
                 return Err(outdated_error());
             }
             subject = format!(
-                "home:{namespace}:after:{arbiter}@{}",
+                "{}:after:{arbiter}@{}",
+                agreement::home_subject(namespace),
                 epoch.unwrap_or(Epoch::FIRST)
             );
         }

@@ -65,14 +65,12 @@ impl Inspector {
         let QueryResult::Digests(mut partitions) = self.executor.execute_unlimited(request).await? else {
             return Err(RegionError::unexpected());
         };
-        partitions.sort_by_key(|(partition, ..)| *partition);
-        let reported = partitions.iter().map(|(partition, ..)| *partition);
+        partitions.sort_by_key(|digest| digest.partition);
+        let reported = partitions.iter().map(|digest| digest.partition);
         if !reported.eq(self.identity.partitions.ids()) {
             return Err(RegionError::unexpected());
         }
-        let partitions = partitions.into_iter();
-        let partitions: Vec<_> = partitions.map(|(_, root, vector)| (root, vector)).collect();
-        let roots: Vec<_> = partitions.iter().map(|(root, _)| *root).collect();
+        let roots: Vec<_> = partitions.iter().map(|digest| digest.root).collect();
         Ok(DigestView {
             root: combined_root(&roots),
             partitions,

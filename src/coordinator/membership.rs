@@ -316,8 +316,8 @@ impl Membership {
                 && self.replicas.catch_up_with_region(held).await.is_ok()
                 && let Ok(digest) = Box::pin(self.inspector.digest()).await
             {
-                let vectors = digest.partitions.into_iter().map(|(_, vector)| vector);
-                return partitions.ids().zip(vectors).collect();
+                let digests = digest.partitions.into_iter();
+                return digests.map(|digest| (digest.partition, digest.vector)).collect();
             }
             sleep(RETRY_INTERVAL).await;
         }

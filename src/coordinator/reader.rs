@@ -15,7 +15,7 @@ use crate::model::ids::{Namespace, PartitionId};
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::record::{RecordType, RowId};
 use crate::model::request::Query;
-use crate::model::results::QueryResult;
+use crate::model::results::{PartitionDigest, QueryResult};
 use crate::model::usage::NamespaceUsage;
 use crate::partition::{objects, reading};
 use crate::ports::clock::{Clock as _, ClusterClock};
@@ -178,10 +178,12 @@ impl Reader {
             Query::Barrier { .. } => QueryResult::Barrier,
             Query::Digests => {
                 let digest = |partition| {
-                    let partitions = &self.partitions;
-                    let (root, vector) =
-                        partitions.read(partition, |view| (view.digest_root, view.vector.clone()));
-                    (partition, root, vector)
+                    self.partitions.read(partition, |view| PartitionDigest {
+                        partition,
+                        root: view.digest_root,
+                        vector: view.vector.clone(),
+                        lineage: view.lineage.clone(),
+                    })
                 };
                 QueryResult::Digests(scope.partitions(count).map(digest).collect())
             }

@@ -1,4 +1,4 @@
-//! Purges tombstones and expired values (decision 0068).
+//! Purges tombstones and expired values (decision 0068), and folds counters (decision 0072).
 //!
 //! In each round, a partition's leader computes the stable changes, reads the rows that are due
 //! from the purge index, and commits purges in batches. The partitions are divided among the
@@ -16,7 +16,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::record::RowId;
 use crate::model::region_list::MemberState;
-use crate::model::stability::{AppliedReport, Stability};
+use crate::model::stability::{AppliedReport, Stability, are_predecessors_stable};
 use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle};
@@ -138,13 +138,17 @@ impl Purger {
     /// Returns the stable changes of a partition, and publishes the regions that hold them back.
     fn observe(&self, progress: &mut PartitionProgress, mut reports: Vec<AppliedReport>) -> VersionVector {
         let partition = progress.partition;
-        let stable = self.partitions.read(partition, |view| {
+        let mut stable = self.partitions.read(partition, |view| {
             // A region with a forked history reports sequence numbers that denote other changes.
             for (region, report) in &mut reports {
                 report.take_if(|_| view.forked_from.contains(&*region));
             }
             progress.stability.observe(&view.vector, reports)
         });
+        // The remaining regions are unreachable from a fenced region, but are not at fault.
+        if self.peers.list().is_fenced(&self.region) {
+            stable.blocked_by.clear();
+        }
         self.partitions
             .update(partition, |view| view.purge_blocked_by = stable.blocked_by);
         stable.vector
@@ -159,10 +163,34 @@ impl Purger {
         if !self.may_commit(partition) {
             return Ok(());
         }
+        if self.may_fold(partition, &stable) {
+            let folds = PurgeScan::folds(partition, self.region, stable.clone());
+            self.commit_all(partition, self.next_batch(partition, folds).await?)
+                .await?;
+        }
         let scan = PurgeScan::new(partition, self.expired_through(), stable);
-        let (mut scan, mut next) = self.next_batch(partition, scan).await?;
-        let is_overdue = progress.is_overdue(next.as_ref().and_then(|batch| batch.rows.first()));
-        while let Some(batch) = next.filter(|_| (is_assigned || is_overdue) && self.may_commit(partition)) {
+        let (scan, first) = self.next_batch(partition, scan).await?;
+        let is_overdue = progress.is_overdue(first.as_ref().and_then(|batch| batch.rows.first()));
+        self.commit_all(partition, (scan, first.filter(|_| is_assigned || is_overdue)))
+            .await
+    }
+
+    /// Returns whether the retired incarnations of this region can have no further changes. An
+    /// unreachable node could still hold changes that the other nodes lost in a rollback.
+    fn may_fold(&self, partition: PartitionId, stable: &VersionVector) -> bool {
+        let local = self.local_replica.replica_for(partition);
+        self.partitions.read(partition, |view| {
+            are_predecessors_stable(local, &view.vector, stable)
+        }) && self.groups.unreachable_nodes().suspected.is_empty()
+    }
+
+    /// Commits a batch and then the remaining batches of its scan.
+    async fn commit_all(
+        &self,
+        partition: PartitionId,
+        (mut scan, mut next): (PurgeScan, Option<PurgeBatch>),
+    ) -> Result<(), Failure> {
+        while let Some(batch) = next.filter(|_| self.may_commit(partition)) {
             let started = Instant::now();
             let purged = run_maintenance(&self.handles, partition, Maintenance::PurgeRows(batch)).await;
             purged.map_err(|reason| external(format!("failed to purge partition {partition}: {reason}")))?;

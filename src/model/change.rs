@@ -122,7 +122,8 @@ pub struct Commit {
     /// Timestamp of the first change. The change at index n has this timestamp plus n.
     pub hlc: Hlc,
     /// The origin's version vector for the partition when the commit was prepared. Omits the
-    /// origin's own entry, which is `first_seq - 1`.
+    /// origin's own entry, which is `first_seq - 1`, and the entries that the partition's
+    /// [`Lineage`](crate::model::lineage::Lineage) implies.
     pub deps: VersionVector,
     /// The changes, in order. Never empty.
     pub changes: Vec<Change>,
@@ -153,7 +154,7 @@ impl Commit {
         started_at.max(self.last_hlc().wall())
     }
 
-    /// Returns the dot, timestamp and causal context of the change at `position`.
+    /// Returns the dot, timestamp and explicit dependencies of the change at `position`.
     #[must_use]
     pub fn change_meta(&self, position: usize) -> ChangeMeta<'_> {
         let offset = position as u64;

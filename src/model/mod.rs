@@ -18,6 +18,7 @@ pub mod idempotency;
 pub mod ids;
 pub mod lifecycle;
 pub mod limits;
+pub mod lineage;
 pub mod missing_chunks;
 pub mod mutation;
 pub mod namespace;

@@ -160,6 +160,9 @@ pub enum Mutation {
     ConcurrentRegionChanges,
     /// Writes that an evicted region delivers after its eviction are applied.
     AcceptEvictedWrites,
+    /// The version vector entries of retired incarnations are discarded while rows still depend on
+    /// them.
+    PruneLiveEntries,
 }
 
 #[cfg(feature = "simulation")]

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::change::{Change, Commit};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{LogIndex, PartitionCount, PartitionId, RegionId, ReplicaId, Seq};
+use crate::model::lineage::Lineage;
 use crate::model::mutation::{self, Mutation};
 use crate::model::placement::partition_of;
 use crate::model::record::RecordId;
@@ -30,6 +31,10 @@ pub struct PartitionState {
     pub first_index: LogIndex,
     /// Version vector of all applied changes. Serves as the causal context of every row.
     pub vector: VersionVector,
+    /// The predecessors of the incarnations in `vector`. Stored under a separate key, because the
+    /// lineage rarely changes.
+    #[serde(skip)]
+    pub lineage: Lineage,
     /// The highest timestamp of any applied commit.
     pub last_hlc: Hlc,
     /// The highest applied timestamp from each region. Session tokens are checked against these.
@@ -105,12 +110,20 @@ impl PartitionState {
             applied_index: LogIndex(0),
             first_index: LogIndex(1),
             vector: VersionVector::new(),
+            lineage: Lineage::default(),
             last_hlc: Hlc::ZERO,
             timestamps: BTreeMap::new(),
             log_bytes: 0,
             losing_versions_written: 0,
             tombstones: TombstoneTally::default(),
         }
+    }
+
+    /// Completes a decoded state with its stored lineage, which restores the pruned entries of the
+    /// version vector.
+    pub fn restore_lineage(&mut self, lineage: Lineage) {
+        self.vector = lineage.expand(&self.vector);
+        self.lineage = lineage;
     }
 
     /// Validates a commit that a peer sent for this partition. Must be called before the commit is
@@ -159,6 +172,7 @@ impl PartitionState {
             return Err(CommitRejection::MissingDependencies { first });
         }
         self.vector.advance(origin, commit.last_seq().max(applied));
+        self.lineage.record(commit);
         self.applied_index = self.applied_index.next();
         self.last_hlc = self.last_hlc.max(commit.last_hlc());
         let timestamp = self.timestamps.entry(origin.region).or_default();
@@ -171,6 +185,7 @@ impl PartitionState {
     /// its rows have been merged. Changes obtained through a resync are not in the local log.
     pub fn join(&mut self, source: &Self) {
         self.vector.merge(&source.vector);
+        self.lineage.merge(&source.lineage);
         self.last_hlc = self.last_hlc.max(source.last_hlc);
         for (region, remote) in &source.timestamps {
             let timestamp = self.timestamps.entry(*region).or_default();

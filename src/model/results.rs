@@ -11,6 +11,7 @@ use crate::model::digest::DigestSum;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::{PartitionId, SubKey};
+use crate::model::lineage::Lineage;
 use crate::model::namespace::NamespaceConfiguration;
 use crate::model::object::ObjectVersion;
 use crate::model::record::{RecordId, Version};
@@ -42,8 +43,7 @@ pub enum QueryResult {
         /// Whether more entries follow.
         is_truncated: bool,
     },
-    /// The digest and version vector of each partition.
-    Digests(Vec<(PartitionId, DigestSum, VersionVector)>),
+    Digests(Vec<PartitionDigest>),
     /// An object version, which may be a delete marker. `None` if it does not exist.
     Object(Option<ObjectView>),
     /// A multipart upload with a page of its parts.
@@ -202,6 +202,15 @@ pub struct ConflictPage {
 pub struct DigestView {
     /// Root hash over all partitions.
     pub root: [u8; 32],
-    /// The digest and version vector of each partition.
-    pub partitions: Vec<(DigestSum, VersionVector)>,
+    /// All partitions, in order.
+    pub partitions: Vec<PartitionDigest>,
+}
+
+/// The digest of a partition, and the changes that it reflects.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartitionDigest {
+    pub partition: PartitionId,
+    pub root: DigestSum,
+    pub vector: VersionVector,
+    pub lineage: Lineage,
 }

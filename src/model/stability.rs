@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::ids::RegionId;
+use crate::model::ids::{RegionId, ReplicaId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::vector::VersionVector;
 
@@ -23,6 +23,15 @@ pub struct Stable {
     /// Regions that are unreachable, or that are behind and have made no progress since the
     /// previous observation.
     pub blocked_by: Vec<RegionId>,
+}
+
+/// Returns whether `applied` has changes from other incarnations of the region of `local`, and all
+/// of those changes are stable.
+#[must_use]
+pub fn are_predecessors_stable(local: ReplicaId, applied: &VersionVector, stable: &VersionVector) -> bool {
+    let same_region = applied.iter().filter(|dot| dot.replica.region == local.region);
+    let mut retired = same_region.filter(|dot| dot.replica != local).peekable();
+    retired.peek().is_some() && retired.all(|dot| stable.covers(&dot))
 }
 
 /// The reports of one region.

@@ -5,6 +5,7 @@
 //! dots.
 
 use std::fmt;
+use std::ops::Bound;
 
 use crdts::{CmRDT, CvRDT, VClock};
 use derive_more::derive::Display;
@@ -85,7 +86,9 @@ impl VersionVector {
     /// Returns a copy without the entry for `replica`.
     #[must_use]
     pub fn without(&self, replica: &ReplicaId) -> Self {
-        self.iter().filter(|dot| dot.replica != *replica).collect()
+        let mut copy = self.clone();
+        copy.0.dots.remove(replica);
+        copy
     }
 
     /// Iterates over the entries in replica order.
@@ -112,6 +115,15 @@ impl VersionVector {
             .filter(|id| id.region == region)
             .map(|id| id.incarnation)
             .max()
+    }
+
+    /// Returns whether a later incarnation of the replica's region has an entry.
+    #[must_use]
+    pub fn has_later_incarnation(&self, replica: ReplicaId) -> bool {
+        let mut later = self.0.dots.range((Bound::Excluded(replica), Bound::Unbounded));
+        later
+            .next()
+            .is_some_and(|(next, _)| next.region == replica.region)
     }
 
     /// Returns the number of replicas with an entry.

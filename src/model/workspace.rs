@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use crate::model::change::{Change, ChangeMeta, Commit, ConflictPolicy, Delta};
 use crate::model::hlc::WallTime;
 use crate::model::ids::SubKey;
+use crate::model::lineage::Lineage;
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::{RecordId, RecordType, RowId};
 use crate::model::rows::{
@@ -159,12 +160,17 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         Ok(entry.expect("the row was inserted if it was missing"))
     }
 
-    pub fn apply(&mut self, commit: &Commit) -> Result<(), ApplyError<S::Error>> {
+    /// Applies a commit to a partition that has the given lineage.
+    pub fn apply(&mut self, commit: &Commit, lineage: &Lineage) -> Result<(), ApplyError<S::Error>> {
         if mutation::is_on(Mutation::PurgeOneReplica) && commit.is_purge() {
             return Ok(());
         }
+        let deps = &lineage.context_of(commit);
         for (position, change) in commit.changes.iter().enumerate() {
-            let mut change_context = commit.change_meta(position);
+            let mut change_context = ChangeMeta {
+                deps,
+                ..commit.change_meta(position)
+            };
             if mutation::is_on(Mutation::RestampOnMerge) {
                 change_context.hlc = change_context.hlc.plus(1 << 20);
             }

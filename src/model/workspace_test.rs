@@ -128,7 +128,7 @@ impl Region {
             changes,
         };
         let mut workspace = Workspace::new(&self.tables);
-        workspace.apply(&commit).unwrap();
+        workspace.apply(&commit, &Lineage::default()).unwrap();
         let overlay = workspace.into_overlay();
         let losing_versions = overlay.losing_versions.clone();
         self.tables.write(overlay);
@@ -426,7 +426,10 @@ fn change_with_mismatched_type_is_rejected() {
     };
     let tables = Tables::default();
     let mut workspace = Workspace::new(&tables);
-    assert!(matches!(workspace.apply(&commit), Err(ApplyError::Mismatch(_))));
+    assert!(matches!(
+        workspace.apply(&commit, &Lineage::default()),
+        Err(ApplyError::Mismatch(_))
+    ));
 }
 
 #[test]

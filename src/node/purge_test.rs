@@ -6,14 +6,15 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::replication::retention::TruncationPlanner;
 use crate::node::test_cluster::{ClusterNode, TestCluster, check, until, wait_until};
 use crate::partition::{Maintenance, PartitionMessage};
 use crate::ports::store::{Family, Store as _};
 use crate::storage::partition::marks_from;
-use crate::wire::keys::purge;
 use crate::wire::keys::row::RowKey;
+use crate::wire::keys::{meta, purge};
 
 const FAST: &str = "[storage]\npurge_interval_ms = 50";
 /// Enough time for many purge rounds, including a takeover.
@@ -284,4 +285,121 @@ async fn conflict_log_and_idempotency_records_follow_their_retention() {
         let has_keys = |family| !keys_in(&node, family, &[], &[u8::MAX]).is_empty();
         assert_eq!([Family::ConflictLog, Family::Idempotency].map(has_keys), expected);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recreating_a_namespace_leaves_no_system_records_behind() {
+    let cluster = TestCluster::two_regions().tables(FAST).start().await;
+    for _ in 0..5 {
+        cluster[0]
+            .write(
+                "PUT /v1/data/shop",
+                r#"{"home_region": "eu", "quota_records": 9}"#,
+            )
+            .await;
+        cluster[0].write("DELETE /v1/data/shop", "").await;
+    }
+    for node in cluster.nodes() {
+        wait_until("only the drop remains", async || {
+            let keys = keys_in(node, Family::Rows, &[], &[u8::MAX]).into_iter();
+            let keys = keys.map(|key| RowKey::decode(&key).unwrap().row.record.key.to_string());
+            let keys: Vec<String> = keys.filter(|key| key.contains("shop")).collect();
+            check(keys == ["shop:dropped"], format!("{keys:?}"))
+        })
+        .await;
+    }
+    cluster.stop().await;
+}
+
+/// Returns the stored sizes of a small commit and of the partition state that is written with it.
+async fn write_sizes(node: &ClusterNode) -> (u64, usize) {
+    let partition = PartitionId(0);
+    let log_bytes = async || {
+        node.write(&format!("PUT {}", path("k")), "v").await;
+        node.get("local_quorum", &path("k")).await.expect(200);
+        node.partition_view(partition).log_bytes
+    };
+    let (before, after) = (log_bytes().await, log_bytes().await);
+    let state = node
+        .disk
+        .store
+        .get(Family::Meta, &meta::partition_state(partition));
+    (after - before, state.unwrap().unwrap().len())
+}
+
+/// Restarts `eu` repeatedly while `us` is stopped, so that each restart starts an incarnation.
+async fn restarts_leave_writes_small(nodes: &[&str], restarts: usize, needs_resync: bool) {
+    const COUNTER: &str = "/v1/data/shop/counters/hits";
+    let regions = TestCluster::builder().region("eu", nodes.len()).region("us", 1);
+    let mut cluster = regions.partitions(1).tables(FAST).start().await;
+    cluster[0].write("PUT /v1/data/shop/sets/s/first", "").await;
+    cluster.converge().await;
+    cluster.stop_node("us-1").await;
+    truncate_logs(
+        &cluster[cluster
+            .leader_among(&Vec::from_iter(0..nodes.len()), PartitionId(0))
+            .await],
+    )
+    .await;
+    let (commit_bytes, state_bytes) = write_sizes(&cluster[0]).await;
+    for restart in 0..restarts {
+        for node in nodes {
+            cluster.stop_node(node).await;
+        }
+        cluster.start_nodes(nodes).await;
+        let once = [("idempotency-key", &*restart.to_string())];
+        cluster[0]
+            .api(&format!("POST {COUNTER}"), &once, r#"{"add": 1}"#)
+            .await
+            .expect(200);
+    }
+    let (eu, sizes) = (&cluster[0], write_sizes(&cluster[0]).await);
+    assert!(eu.partition_view(PartitionId(0)).vector.len() > restarts);
+    // The size of the log is a variable-length integer in the state.
+    assert!(sizes.0 == commit_bytes && sizes.1 <= state_bytes + 2, "{sizes:?}");
+    // The member was added by an incarnation that the removal's dependencies do not list.
+    eu.write("DELETE /v1/data/shop/sets/s/first", "").await;
+    let has_unfolded_counter = |node: &ClusterNode| {
+        let ranges = purge::partition_ranges(PartitionId(0));
+        ranges
+            .iter()
+            .any(|range| !keys_in(node, Family::Meta, &range.from, &range.to).is_empty())
+    };
+    sleep(MANY_ROUNDS).await;
+    assert!(has_unfolded_counter(eu), "the additions are not stable yet");
+    if needs_resync {
+        truncate_logs(eu).await;
+    }
+
+    cluster.start_nodes(&["us-1"]).await;
+    until(async || !has_unfolded_counter(&cluster[0])).await;
+    cluster.converge().await;
+    for node in cluster.nodes() {
+        assert_eq!(
+            node.api(&format!("GET {COUNTER}"), &[], "").await.json()["value"],
+            restarts
+        );
+        node.api("GET /v1/data/shop/sets/s/first", &[], "")
+            .await
+            .expect(404);
+        let digest = node.api("GET /v1/cluster/digest", &[], "").await.json();
+        assert_eq!(digest["vector"][0].as_object().unwrap().len(), 1, "{digest}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarts_of_a_multi_node_region_leave_writes_small() {
+    restarts_leave_writes_small(&["eu-1", "eu-2", "eu-3"], 4, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resync_transfers_pruned_incarnations() {
+    restarts_leave_writes_small(&["eu-1"], 4, true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "each restart waits two seconds for the stopped region"]
+async fn twenty_five_restarts_leave_writes_small() {
+    restarts_leave_writes_small(&["eu-1"], 25, false).await;
 }

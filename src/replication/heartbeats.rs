@@ -11,6 +11,7 @@ use crate::model::limits;
 use crate::model::raft::Term;
 use crate::model::replication::leadership::{LeadershipClaim, LossDetector};
 use crate::model::replication::stall::{StallDetector, Totals};
+use crate::model::replication::vector_stream::VectorStream;
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
 use crate::partition::{PartitionHandle, PartitionMessage};
@@ -75,9 +76,13 @@ impl HeartbeatReceiver {
             connected_at: self.clock.tick(),
             ..ReportedState::default()
         };
+        let mut received = VectorStream::default();
         loop {
             match next(control.receiver.as_mut(), "a heartbeat").await? {
-                Message::Heartbeat(heartbeat) => self.on_heartbeat(peer, heartbeat, &mut reported)?,
+                Message::Heartbeat(mut heartbeat) => {
+                    received.decompress(&mut heartbeat.vectors);
+                    self.on_heartbeat(peer, heartbeat, &mut reported)?;
+                }
                 Message::Digests { sums } => self.compare_digests(peer, &sums, &reported)?,
                 other => return Err(unexpected(&other, "a heartbeat")),
             }

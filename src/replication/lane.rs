@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
+use crate::model::replication::vector_stream::VectorStream;
 use crate::model::vector::VersionVector;
 use crate::partition::Receipts;
 use crate::ports::clock::{Clock as _, ClusterClock};
@@ -59,12 +60,13 @@ impl LaneReceipts {
 
     /// Sends queued acknowledgments and retransmission requests until the stream fails.
     pub(super) async fn run(&self, sender: &mut dyn FrameSender) -> Result<(), LinkError> {
+        let mut sent = VectorStream::default();
         loop {
             self.changed.notified().await;
             let pending = std::mem::take(&mut *self.pending.lock());
             // Send acknowledgments first, because a rewind is based on the same version vector.
             if !pending.applied.is_empty() {
-                let vectors = pending.applied.into_iter().collect();
+                let vectors = sent.compress(pending.applied);
                 sender.send(Message::Acknowledge(vectors).encode()).await?;
             }
             for rewind in pending.rewinds.into_values() {

@@ -15,6 +15,7 @@ use crate::model::coverage::Coverage;
 use crate::model::digest::DigestSum;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{LogIndex, PartitionCount, PartitionId, RegionId};
+use crate::model::lineage::Lineage;
 use crate::model::partition::PartitionState;
 use crate::model::raft::RaftIndex;
 use crate::model::replication::inbox::MissingRange;
@@ -28,6 +29,7 @@ use crate::topology::partition_queue::PartitionQueue;
 #[derive(Debug, Clone, Default)]
 pub struct PartitionView {
     pub vector: VersionVector,
+    pub lineage: Lineage,
     /// The highest applied timestamp from each region.
     pub timestamps: BTreeMap<RegionId, Hlc>,
     /// Freshness of this replica, derived from the reports of other regions.
@@ -81,6 +83,7 @@ impl PartitionView {
             self.coverage = Coverage::default();
         }
         self.vector.clone_from(&state.vector);
+        self.lineage.clone_from(&state.lineage);
         self.timestamps.clone_from(&state.timestamps);
         self.coverage.advance(&self.vector);
         self.has_pending_timestamps = false;

@@ -10,6 +10,7 @@ use crate::wire::codec::{self, DecodeError};
 const FORMAT: u8 = 1;
 /// The leading colon keeps a key from being read as a setting of a namespace.
 const PREFIX: &str = ":agreement:";
+const HOME_PREFIX: &str = "home:";
 
 /// Returns the ID of the record that stores a region's state for a subject. Only that region
 /// writes the record.
@@ -27,6 +28,21 @@ pub fn record_of(subject: &str, region: RegionId) -> RecordId {
 #[must_use]
 pub fn is_vote(namespace: &Namespace, key: &Key) -> bool {
     *namespace == Namespace::system() && key.as_str().starts_with(PREFIX)
+}
+
+/// Returns the subject of the election of a namespace's first home region. `stored` includes the
+/// generation. Repeated elections append a colon and a suffix.
+#[must_use]
+pub fn home_subject(stored: &Namespace) -> String {
+    format!("{HOME_PREFIX}{stored}")
+}
+
+/// Returns the stored name of the namespace if `record` is a vote on a [`home_subject`].
+#[must_use]
+pub fn namespace_of(record: &RecordId) -> Option<Namespace> {
+    let key = is_vote(&record.namespace, &record.key).then(|| record.key.as_str())?;
+    let (_region, subject) = key.strip_prefix(PREFIX)?.split_once(':')?;
+    Namespace::from_stored(subject.strip_prefix(HOME_PREFIX)?.split(':').next()?).ok()
 }
 
 #[must_use]

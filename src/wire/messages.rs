@@ -26,10 +26,10 @@ use crate::wire::heartbeat::{Acknowledgement, NodeHeartbeat};
 use crate::wire::snapshot::SnapshotId;
 
 /// The newest supported protocol version.
-pub const PROTOCOL_VERSION: u16 = 12;
+pub const PROTOCOL_VERSION: u16 = 13;
 /// The oldest supported protocol version. A peer is never sent messages that are newer than the
 /// version it supports.
-pub const PROTOCOL_VERSION_MIN: u16 = 12;
+pub const PROTOCOL_VERSION_MIN: u16 = 13;
 /// Links a commit to the trace contexts of the requests that produced it. The commit is identified
 /// by its partition and the dot (replica ID and sequence number) of its last change.
 pub type TracedCommit = (PartitionId, Dot, Vec<TraceContext>);
@@ -178,7 +178,8 @@ pub struct Heartbeat {
     /// The sender's physical time.
     pub sent_at: WallTime,
     /// Version vectors of the changes that the sender has durably applied. Includes only the
-    /// vectors that changed since the last heartbeat on this connection.
+    /// vectors that changed since the last heartbeat on this connection, in
+    /// [compressed form](crate::model::replication::vector_stream).
     pub vectors: Vec<PartitionVector>,
     /// The closed timestamp: all future commits from the sender's region will have greater
     /// timestamps. Applies to the partitions that the sender leads, except for the partitions in
@@ -265,7 +266,8 @@ pub enum Message {
     Batch(Batch),
     /// Acknowledges commits on a replication lane by reporting the version vectors that the
     /// receiver has durably applied. Also sent as the first reply on the control stream, where it
-    /// covers every partition with applied changes.
+    /// covers every partition with applied changes. The vectors on a lane are
+    /// [compressed](crate::model::replication::vector_stream).
     Acknowledge(Vec<PartitionVector>),
     /// Requests retransmission of commits. Sent by the receiving side of a replication lane.
     Rewind(Rewind),

@@ -23,8 +23,7 @@ const RECORD: &str = "a snapshot record";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SnapshotId(pub u64);
 
-/// The kind of a snapshot record, in stream order. The numbers are transmitted and persisted, so
-/// never change them.
+/// The kind of a snapshot record. The numbers are transmitted and persisted, so never change them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Section {
@@ -52,12 +51,15 @@ pub enum Section {
     Staged = 11,
     /// A namespace's usage in the partition.
     Usage = 12,
+    /// The partition's lineage. It directly follows the state in the stream.
+    Lineage = 13,
 }
 
 impl Section {
     /// All sections, in stream order.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::State,
+        Self::Lineage,
         Self::Digest,
         Self::Applied,
         Self::Outcome,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::change::{Change, Commit, EncodedCommit};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{ReplicaId, Seq};
+use crate::model::lineage::Lineage;
 use crate::model::object::ObjectValue;
 use crate::model::partition::PartitionState;
 use crate::model::record::{RecordType, RowId, Version};
@@ -21,6 +22,7 @@ const SUMMARY_FORMAT: u8 = 1;
 const USAGE_FORMAT: u8 = 1;
 const COMMIT_FORMAT: u8 = 1;
 const PARTITION_STATE_FORMAT: u8 = 3;
+const LINEAGE_FORMAT: u8 = 1;
 const CONFLICT_LOG_FORMAT: u8 = 1;
 const LOST_OBJECT_FORMAT: u8 = 1;
 const UNUSED_FORMAT: u8 = 1;
@@ -195,13 +197,24 @@ pub fn peek_commit(bytes: &[u8]) -> Result<CommitHeader, DecodeError> {
     }
 }
 
+/// Encodes a partition state without its lineage and the version vector entries that the lineage
+/// implies.
 #[must_use]
 pub fn encode_partition_state(state: &PartitionState) -> Vec<u8> {
-    codec::encode_versioned(PARTITION_STATE_FORMAT, state)
+    if state.lineage.is_empty() {
+        return codec::encode_versioned(PARTITION_STATE_FORMAT, state);
+    }
+    let pruned = PartitionState {
+        vector: state.lineage.prune(&state.vector),
+        lineage: Lineage::default(),
+        timestamps: state.timestamps.clone(),
+        ..*state
+    };
+    codec::encode_versioned(PARTITION_STATE_FORMAT, &pruned)
 }
 
 /// Decodes the output of [`encode_partition_state`] and checks the invariants that the partition
-/// relies on.
+/// relies on. The version vector is incomplete until [`PartitionState::restore_lineage`] is called.
 ///
 /// # Errors
 /// [`DecodeError`] if the state is malformed or inconsistent.
@@ -219,6 +232,24 @@ pub fn decode_partition_state(bytes: &[u8]) -> Result<PartitionState, DecodeErro
         return Err(DecodeError::new(SUBJECT, "its sequence numbers are out of range"));
     }
     Ok(state)
+}
+
+#[must_use]
+pub fn encode_lineage(lineage: &Lineage) -> Vec<u8> {
+    codec::encode_versioned(LINEAGE_FORMAT, lineage)
+}
+
+/// Decodes the output of [`encode_lineage`].
+///
+/// # Errors
+/// [`DecodeError`] if the lineage is malformed.
+pub fn decode_lineage(bytes: &[u8]) -> Result<Lineage, DecodeError> {
+    const SUBJECT: &str = "a partition's lineage";
+    let lineage: Lineage = codec::decode_versioned(SUBJECT, LINEAGE_FORMAT, bytes)?;
+    if lineage.retired().any(|dot| dot.seq == Seq::MAX) {
+        return Err(DecodeError::new(SUBJECT, "its sequence numbers are out of range"));
+    }
+    Ok(lineage)
 }
 
 /// A conflict log entry.

@@ -69,7 +69,10 @@ impl Frontier {
 
 /// Returns whether a change supersedes the changes it observed.
 pub(crate) fn supersedes_observed(delta: &Delta) -> bool {
-    !matches!(delta, Delta::CounterTotals { .. } | Delta::Purge(_))
+    !matches!(
+        delta,
+        Delta::CounterTotals { .. } | Delta::Purge(_) | Delta::CounterFold(_)
+    )
 }
 
 /// Returns whether any purge has removed the version that a change wrote.

@@ -158,8 +158,8 @@ impl Replay {
                     RowState::Total(total)
                 }
             }
-            // Purging the tombstones of a counter leaves its value unchanged.
-            Delta::Purge(purge) if purge.record_type == RecordType::Counter => {
+            // Purges and folds leave the value of a counter unchanged.
+            delta if delta.record_type() == RecordType::Counter => {
                 before.cloned().unwrap_or(RowState::Live(Vec::new()))
             }
             delta => {

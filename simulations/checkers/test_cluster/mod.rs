@@ -16,6 +16,7 @@ use atoll::model::change::Commit;
 use atoll::model::digest::{Digest, DigestUpdate, RowHasher, combined_root};
 use atoll::model::hlc::Hlc;
 use atoll::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, ReplicaId};
+use atoll::model::lineage::Lineage;
 use atoll::model::partition::{Delivery, delivery};
 use atoll::model::placement::partition_of;
 use atoll::model::record::RecordId;
@@ -206,7 +207,7 @@ impl Cluster {
                     let at = self.tick();
                     let region = &mut self.regions[to];
                     let mut workspace = Workspace::new(&region.tables);
-                    workspace.apply(&commit).unwrap();
+                    workspace.apply(&commit, &Lineage::default()).unwrap();
                     let overlay = workspace.into_overlay();
                     region.tables.write(overlay);
                     region.last_hlc = region.last_hlc.max(commit.last_hlc());

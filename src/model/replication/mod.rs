@@ -12,3 +12,4 @@ pub mod pace;
 pub mod resync;
 pub mod retention;
 pub mod stall;
+pub mod vector_stream;

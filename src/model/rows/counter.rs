@@ -7,6 +7,9 @@
 //! A replica never adds to a contribution that it has seen fully reset or expired. It starts a new
 //! contribution from zero instead. A fully reset contribution is therefore a tombstone, which can
 //! be purged once the reset is stable.
+//!
+//! A region *folds* the stable contributions of its retired incarnations into one contribution, so
+//! that restarts do not grow the row (decision 0072).
 
 use std::collections::BTreeMap;
 
@@ -14,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::change::{ChangeMeta, has_expired};
 use crate::model::hlc::WallTime;
-use crate::model::ids::ReplicaId;
+use crate::model::ids::{RegionId, ReplicaId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::{RowId, Version};
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
@@ -45,6 +48,31 @@ struct Contribution {
     reset: Option<(Totals, Dot)>,
     /// Floors that take effect at the given times. All are higher than the floor in `reset`.
     expirations: BTreeMap<WallTime, Totals>,
+    folded: Option<Folded>,
+}
+
+/// The contributions that were folded into another contribution. Merges by maximum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Folded {
+    /// Number of contributions, including those of earlier folds.
+    count: u32,
+    value: i128,
+    /// The final totals of the receiving contribution. A reset that reaches these totals has also
+    /// observed the folded contributions.
+    totals: Totals,
+}
+
+/// Replaces several contributions of one region with a single contribution of the same value.
+///
+/// All additions involved must be stable. A concurrent reset or expiration then covers every one of
+/// the contributions completely, so it commutes with the fold.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CounterFold {
+    /// The first additions of the contributions to remove.
+    pub(super) sources: Vec<Dot>,
+    /// The first addition of the contribution that receives their value.
+    target: Dot,
+    folded: Folded,
 }
 
 /// The expiration that an addition sets or extends to itself.
@@ -55,6 +83,9 @@ pub struct CounterExpiration {
     pub others: Vec<ReplicaTotals>,
 }
 
+/// Maximum number of contributions that a region leaves unfolded. A fold leaves at most two, so an
+/// occasional restart rewrites no counters.
+const UNFOLDED_MAX: usize = 3;
 /// BLAKE3 domain separation context for entity tags.
 const TAG_CONTEXT: &str = "atoll 2026 counter entity tag v1";
 /// Length of an entity tag in hexadecimal digits. 128 bits rule out accidental collisions.
@@ -75,6 +106,13 @@ impl Contribution {
 
     fn is_reset(&self) -> bool {
         self.totals <= self.floor()
+    }
+
+    fn value(&self) -> i128 {
+        let (totals, floor) = (self.totals, self.floor());
+        let own = i128::from(totals.0.saturating_sub(floor.0)) - i128::from(totals.1.saturating_sub(floor.1));
+        let folded = self.folded.filter(|folded| floor < folded.totals);
+        own.saturating_add(folded.map_or(0, |folded| folded.value))
     }
 
     fn with_replica(&self, (increments, decrements): Totals) -> ReplicaTotals {
@@ -109,11 +147,7 @@ impl CounterRow {
     /// exclude expired additions.
     #[must_use]
     pub fn value(&self) -> i128 {
-        let value = |contribution: &Contribution| {
-            let (totals, floor) = (contribution.totals, contribution.floor());
-            i128::from(totals.0.saturating_sub(floor.0)) - i128::from(totals.1.saturating_sub(floor.1))
-        };
-        self.live().map(value).sum()
+        self.live().map(Contribution::value).fold(0, i128::saturating_add)
     }
 
     fn live(&self) -> impl Iterator<Item = &Contribution> {
@@ -250,8 +284,77 @@ impl CounterRow {
             totals: Totals::default(),
             reset: None,
             expirations: BTreeMap::new(),
+            folded: None,
         };
         self.contributions.insert(position, contribution);
+    }
+
+    /// Iterates over the contributions of `region` that neither a reset nor a TTL will remove.
+    fn permanent(&self, region: RegionId) -> impl Iterator<Item = &Contribution> {
+        self.live()
+            .filter(move |live| live.first.replica.region == region && live.expirations.is_empty())
+    }
+
+    /// Iterates over the regions that have enough contributions for a fold.
+    pub(super) fn regions_to_fold(&self) -> impl Iterator<Item = RegionId> {
+        let by_region = self
+            .contributions
+            .chunk_by(|one, next| one.first.replica.region == next.first.replica.region);
+        by_region
+            .map(|contributions| contributions[0].first.replica.region)
+            .filter(|region| self.permanent(*region).count() > UNFOLDED_MAX)
+    }
+
+    /// Returns the delta by which `origin` folds the other incarnations of its region, or `None` if
+    /// there are too few. All changes of those incarnations must be stable.
+    #[must_use]
+    pub fn plan_fold(&self, origin: ReplicaId) -> Option<Delta> {
+        self.regions_to_fold().find(|region| *region == origin.region)?;
+        let retired = self
+            .permanent(origin.region)
+            .filter(|live| live.first.replica != origin);
+        let retired: Vec<&Contribution> = retired.collect();
+        let (&target, sources) = retired.split_last()?;
+        let counts = retired
+            .iter()
+            .map(|live| live.folded.map_or(1, |folded| folded.count));
+        let total = retired
+            .iter()
+            .map(|live| live.value())
+            .fold(0, i128::saturating_add);
+        let unfolded = Contribution {
+            folded: None,
+            ..target.clone()
+        };
+        Some(Delta::CounterFold(Box::new(CounterFold {
+            sources: sources.iter().map(|source| source.first).collect(),
+            target: target.first,
+            folded: Folded {
+                count: counts.fold(0, u32::saturating_add),
+                value: total.saturating_sub(unfolded.value()),
+                totals: target.totals,
+            },
+        })))
+    }
+
+    fn merge_fold(&mut self, fold: &CounterFold) {
+        self.contributions
+            .retain(|source| !fold.sources.contains(&source.first));
+        if let Some(target) = self
+            .contributions
+            .iter_mut()
+            .find(|target| target.first == fold.target)
+        {
+            target.folded = target.folded.max(Some(fold.folded));
+        }
+    }
+
+    /// Returns whether a later incarnation of the replica's region holds folded contributions.
+    fn has_fold_after(&self, replica: ReplicaId) -> bool {
+        let targets = self.contributions.iter().filter(|target| target.folded.is_some());
+        targets
+            .map(|target| target.first.replica)
+            .any(|target| target.region == replica.region && target > replica)
     }
 
     fn merge_expiration(&mut self, expiration: &CounterExpiration, totals: Totals, change: &ChangeMeta<'_>) {
@@ -287,7 +390,10 @@ impl RowRules for CounterRow {
                 is_first,
                 expiration,
             } => {
-                if *is_first || self.contribution_mut(change.dot.replica).is_none() {
+                // A late addition to a folded contribution is discarded, because its totals include
+                // the folded value.
+                let origin = change.dot.replica;
+                if *is_first || (self.contribution_mut(origin).is_none() && !self.has_fold_after(origin)) {
                     self.start_contribution(change.dot);
                 }
                 self.merge_totals(change.dot.replica, *increments, *decrements);
@@ -296,6 +402,7 @@ impl RowRules for CounterRow {
                 }
             }
             Delta::CounterFloors { floors } => self.merge_floors(floors, change),
+            Delta::CounterFold(fold) => self.merge_fold(fold),
             _ => return None,
         }
         Some(Vec::new())
@@ -313,6 +420,7 @@ impl RowRules for CounterRow {
             let Some(same) = same else { continue };
             same.totals = same.totals.max(other.totals);
             same.raise_floor(other.reset);
+            same.folded = same.folded.max(other.folded);
             for (at, totals) in &other.expirations {
                 same.expire(*at, *totals);
             }
@@ -404,112 +512,5 @@ impl RowRules for CounterRow {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::hlc::Hlc;
-    use crate::model::samples_test::{dot, replica};
-
-    /// A counter together with the changes that it has applied.
-    #[derive(Clone, Default)]
-    struct Counter {
-        row: CounterRow,
-        applied: VersionVector,
-    }
-
-    /// A delta, its dot, and the changes that it has observed.
-    type Change = (Delta, Dot, VersionVector);
-
-    impl Counter {
-        fn change(&self, region: &str, delta: Delta) -> Change {
-            let next = dot(region, self.applied.get(&replica(region)) + 1);
-            (delta, next, self.applied.clone())
-        }
-
-        fn apply(&mut self, (delta, dot, deps): &Change) {
-            let (dot, hlc) = (*dot, Hlc::ZERO);
-            self.row.merge(delta, &ChangeMeta { dot, hlc, deps }).unwrap();
-            self.applied = self
-                .applied
-                .iter()
-                .filter(|other| other.replica != dot.replica)
-                .chain([dot])
-                .collect();
-        }
-
-        fn add(&mut self, region: &str, amount: i64) {
-            let delta = self.row.addition(replica(region), amount, None).unwrap();
-            self.apply(&self.change(region, delta));
-        }
-
-        fn reset(&self, region: &str) -> Change {
-            let floors = self.row.floors_for_reset();
-            self.change(region, Delta::CounterFloors { floors })
-        }
-    }
-
-    #[test]
-    fn concurrent_resets_do_not_subtract_twice() {
-        let mut counter = Counter::default();
-        counter.add("a", 10);
-        let [first, second] = ["b", "c"].map(|region| counter.reset(region));
-        counter.apply(&first);
-        counter.add("a", 3);
-        counter.apply(&second);
-        assert_eq!(counter.row.value(), 3);
-    }
-
-    #[test]
-    fn reset_preserves_concurrent_additions() {
-        let mut counter = Counter::default();
-        counter.add("a", 10);
-        let reset = counter.reset("c");
-        counter.add("a", 5);
-        counter.add("b", -2);
-        counter.apply(&reset);
-        assert_eq!(counter.row.value(), 3);
-    }
-
-    #[test]
-    fn entity_tag_never_repeats() {
-        let mut counter = Counter::default();
-        assert_eq!(counter.row.entity_tag(), None, "the counter does not exist yet");
-        let mut tags = Vec::new();
-        for (region, amount) in [("a", 10), ("a", -10), ("b", 10), ("b", -10), ("ab", 1)] {
-            counter.add(region, amount);
-            tags.push(counter.row.entity_tag().unwrap());
-        }
-        counter.apply(&counter.reset("a"));
-        assert_eq!(counter.row.entity_tag(), None, "the counter was reset");
-        counter.add("a", 10);
-        tags.push(counter.row.entity_tag().unwrap());
-        tags.sort_unstable();
-        tags.dedup();
-        assert_eq!(tags.len(), 6);
-        assert!(tags.iter().all(|tag| tag.len() == TAG_DIGITS));
-    }
-
-    #[test]
-    fn entity_tag_is_order_independent() {
-        let (mut one, mut other) = (Counter::default(), Counter::default());
-        one.add("a", 2);
-        one.add("a", 1);
-        one.add("b", -9);
-        other.add("b", -9);
-        other.add("a", 2);
-        assert_ne!(one.row.entity_tag(), other.row.entity_tag());
-        other.add("a", 1);
-        assert_eq!(one.row.entity_tag(), other.row.entity_tag());
-    }
-
-    #[test]
-    fn extremes_are_exact_and_overflow_is_rejected() {
-        let mut counter = Counter::default();
-        counter.add("a", i64::MIN);
-        assert_eq!(counter.row.value(), i128::from(i64::MIN));
-        counter.add("a", i64::MAX);
-        counter.add("a", i64::MAX);
-        let add_max = |region| counter.row.addition(replica(region), i64::MAX, None);
-        assert_eq!(add_max("a"), Err(CounterOverflow));
-        assert!(add_max("b").is_ok());
-    }
-}
+#[path = "counter_test.rs"]
+mod tests;

@@ -11,7 +11,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::object::{ObjectValue, ObjectVersion};
 use crate::model::record::RecordType;
-use crate::model::rows::counter::CounterExpiration;
+use crate::model::rows::counter::{CounterExpiration, CounterFold};
 use crate::model::rows::{Collection, Purge};
 
 /// A change to one row of a record.
@@ -91,6 +91,8 @@ pub enum Delta {
     },
     /// Like [`Self::FlagPut`], with a TTL.
     FlagPutUntil { enabled: bool, expires_at: WallTime },
+    /// Combines the additions of a region's retired incarnations. Leaves the value unchanged.
+    CounterFold(Box<CounterFold>),
 }
 
 impl Delta {
@@ -99,7 +101,9 @@ impl Delta {
     pub fn record_type(&self) -> RecordType {
         match self {
             Self::Register { .. } => RecordType::Register,
-            Self::CounterTotals { .. } | Self::CounterFloors { .. } => RecordType::Counter,
+            Self::CounterTotals { .. } | Self::CounterFloors { .. } | Self::CounterFold(_) => {
+                RecordType::Counter
+            }
             Self::MemberAdd { .. } | Self::MemberAddUntil { .. } | Self::MemberRemove { .. } => {
                 RecordType::Set
             }
@@ -171,6 +175,7 @@ impl Delta {
                 | Self::ObjectRemove { .. }
                 | Self::UploadRemove { .. }
                 | Self::Purge(_)
+                | Self::CounterFold(_)
                 | Self::Drop(_)
         )
     }
@@ -199,6 +204,7 @@ impl Delta {
             Self::ObjectPut { value, .. } => value.size_bytes(),
             Self::UploadPut { value, .. } => value.size_bytes(),
             Self::Purge(purge) => (purge.expired.len() + purge.stable.len()) * DOT_BYTES,
+            Self::CounterFold(fold) => (fold.sources.len() + 2) * DOT_BYTES,
             _ => 16,
         }
     }

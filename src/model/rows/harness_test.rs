@@ -142,7 +142,7 @@ impl Replica {
         let commit = values::decode_commit(bytes).expect("an encoded commit must decode");
         self.clock.observe(commit.last_hlc());
         let mut workspace = Workspace::new(&self.tables);
-        workspace.apply(&commit).unwrap();
+        workspace.apply(&commit, &self.state.lineage).unwrap();
         let overlay = workspace.into_overlay();
         self.store(overlay);
         self.state
@@ -197,7 +197,7 @@ impl Replica {
         let commit = preparation.finish();
         let mut replay = Workspace::new(&self.tables);
         if let Some(commit) = &commit {
-            replay.apply(commit).unwrap();
+            replay.apply(commit, &self.state.lineage).unwrap();
             self.state.advance(commit, 0).expect("a local commit is next");
         }
         let overlay = replay.into_overlay();

@@ -10,9 +10,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::access::AccessKeyId;
 use crate::model::change::has_expired;
 use crate::model::hlc::WallTime;
-use crate::model::ids::SubKey;
+use crate::model::ids::{RegionId, SubKey};
 use crate::model::limits;
 use crate::model::record::{RecordType, RowId};
 use crate::model::rows::{Row, RowRules, key_bytes};
@@ -66,17 +67,18 @@ pub enum PurgeTrigger {
     Stability(Dot),
     /// The row is the drop marker of a set or map, whose other rows must be swept.
     Drop,
+    /// The row is a counter, and the changes of this region's retired incarnations become stable.
+    Fold(RegionId),
 }
 
 impl Row {
     /// Returns the events after which the row needs a purge: its earliest expiration, and the
     /// stability of each tombstone.
     ///
-    /// System records are never purged. Settings and access keys are not deleted in normal
-    /// operation, and the catalogs must be able to detect a deleted record.
+    /// Access keys are never purged, because their catalog must be able to detect a deleted key.
     #[must_use]
     pub fn purge_triggers(&self, id: &RowId) -> Vec<PurgeTrigger> {
-        if id.record.namespace.is_system() {
+        if id.record.namespace.is_system() && AccessKeyId::parse(id.record.key.as_str()).is_some() {
             return Vec::new();
         }
         if let Self::Dropped(_) = self {
@@ -85,7 +87,11 @@ impl Row {
         let rules = self.rules();
         let earliest = rules.expirations().into_iter().map(|(_, at)| at).min();
         let tombstones = rules.tombstones().into_iter().map(PurgeTrigger::Stability);
-        tombstones.chain(earliest.map(PurgeTrigger::Expiration)).collect()
+        let mut triggers: Vec<_> = tombstones.chain(earliest.map(PurgeTrigger::Expiration)).collect();
+        if let Self::Counter(counter) = self {
+            triggers.extend(counter.regions_to_fold().map(PurgeTrigger::Fold));
+        }
+        triggers
     }
 }
 

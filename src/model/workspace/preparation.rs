@@ -20,6 +20,7 @@ use crate::model::request::{
     Applied, BatchRejection, Operation, Precondition, WriteEffect, WriteRejection, WriteRequest,
 };
 use crate::model::rows::{ObjectSummary, Row, Summary};
+use crate::model::stability::are_predecessors_stable;
 use crate::model::usage::{Growth, QuotaExceeded};
 use crate::model::vector::VersionVector;
 use crate::model::workspace::{ApplyError, RowSource, Workspace};
@@ -229,7 +230,7 @@ impl Preparation {
     }
 
     /// Adds a change that purges a row's expired values, and its tombstones that `stable` covers.
-    /// Does nothing if the row has neither.
+    /// If the row has neither and is a counter, folds its retired incarnations instead.
     ///
     /// # Errors
     /// Fails if the row cannot be read or merged, in which case the workspace must be discarded.
@@ -240,7 +241,15 @@ impl Preparation {
         stable: &VersionVector,
     ) -> Result<(), ApplyError<S::Error>> {
         let row = workspace.row(id)?;
-        if let Some(delta) = row.and_then(|row| row.rules().plan_purge(id, self.now, stable)) {
+        let Commit { origin, deps, .. } = &self.commit;
+        let fold = || match row? {
+            Row::Counter(counter) if are_predecessors_stable(*origin, deps, stable) => {
+                counter.plan_fold(*origin)
+            }
+            _ => None,
+        };
+        let purge = row.and_then(|row| row.rules().plan_purge(id, self.now, stable));
+        if let Some(delta) = purge.or_else(fold) {
             self.push(workspace, id.record.clone(), delta)?;
         }
         Ok(())

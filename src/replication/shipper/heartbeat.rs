@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 use crate::model::hlc::Hlc;
 use crate::model::mutation::{self, Mutation};
 use crate::model::replication::leadership::LeadershipClaim;
-use crate::model::vector::VersionVector;
+use crate::model::replication::vector_stream::VectorStream;
 use crate::ports::clock::Clock as _;
 use crate::replication::leading;
 use crate::replication::shipper::ShipperShared;
@@ -20,17 +20,16 @@ const HEARTBEATS_PER_FULL: u32 = 25;
 /// The heartbeat channel of one connection, and the state last sent on it.
 pub(super) struct ControlStream {
     frames: mpsc::Sender<Bytes>,
-    /// Last version vector sent for each partition.
-    sent_vectors: Vec<VersionVector>,
+    sent_vectors: VectorStream,
     /// The partitions that this node last reported leading.
     sent_leads: Option<LeadershipClaim>,
 }
 
 impl ControlStream {
-    pub(super) fn new(frames: mpsc::Sender<Bytes>, partitions: u16) -> Self {
+    pub(super) fn new(frames: mpsc::Sender<Bytes>) -> Self {
         Self {
             frames,
-            sent_vectors: vec![VersionVector::new(); usize::from(partitions)],
+            sent_vectors: VectorStream::default(),
             sent_leads: None,
         }
     }
@@ -45,6 +44,11 @@ pub(super) struct HeartbeatSender {
 
 impl HeartbeatSender {
     pub(super) fn send(&mut self, shared: &ShipperShared, link: &Link, control: &mut ControlStream) {
+        // If the queue is full, earlier heartbeats are still pending, and the next heartbeat will
+        // include the updates.
+        let Ok(permit) = control.frames.try_reserve() else {
+            return;
+        };
         // Read the ping first, so that the heartbeat covers everything this region had acknowledged
         // when the peer sent it.
         let peer_ping = link.last_ping();
@@ -61,11 +65,12 @@ impl HeartbeatSender {
         let is_full = self.count.is_multiple_of(HEARTBEATS_PER_FULL);
         let (mut vectors, mut busy, mut sums) = (Vec::new(), Vec::new(), Vec::new());
         for partition in shared.identity.partitions.ids() {
-            let sent = &control.sent_vectors[usize::from(partition.0)];
             shared.partitions.read(partition, |view| {
                 // A dropped replica has an empty version vector, which must not retract an earlier
                 // report.
-                if !view.vector.is_empty() && (view.vector != *sent || is_full) {
+                if !view.vector.is_empty()
+                    && (is_full || !control.sent_vectors.is_current(partition, &view.vector))
+                {
                     vectors.push((partition, view.vector.clone()));
                     sums.push((partition, view.digest_root.short()));
                 }
@@ -79,7 +84,7 @@ impl HeartbeatSender {
         let is_new = is_full || control.sent_leads.as_ref() != Some(&claims.leads);
         let heartbeat = Heartbeat {
             sent_at: shared.clock.local_time(),
-            vectors: vectors.clone(),
+            vectors: control.sent_vectors.compress(vectors),
             through: claims.through,
             busy,
             ping: Ping {
@@ -93,19 +98,12 @@ impl HeartbeatSender {
                 .confirmed()
                 .filter(|_| shared.groups.is_single_node()),
         };
-        let frame = Message::Heartbeat(heartbeat).encode();
-        // If the queue is full, earlier heartbeats are still pending, and the next heartbeat will
-        // include these updates.
-        if control.frames.try_send(frame).is_ok() {
-            self.sent_closed_timestamp = claims.through;
-            control.sent_leads = Some(claims.leads);
-            for (partition, vector) in vectors {
-                control.sent_vectors[usize::from(partition.0)] = vector;
-            }
-            // Digests must directly follow their version vectors.
-            if is_full {
-                let _ = control.frames.try_send(Message::Digests { sums }.encode());
-            }
+        permit.send(Message::Heartbeat(heartbeat).encode());
+        self.sent_closed_timestamp = claims.through;
+        control.sent_leads = Some(claims.leads);
+        // Digests must directly follow their version vectors.
+        if is_full {
+            let _ = control.frames.try_send(Message::Digests { sums }.encode());
         }
     }
 }

@@ -147,7 +147,7 @@ impl Shipper {
             vectors,
         } = connected;
         let count = self.shared.identity.partitions.get();
-        let control = ControlStream::new(control, count);
+        let control = ControlStream::new(control);
         self.session = Some(Session { control, lanes });
         self.check_for_lost_changes(&vectors);
         // Record the peer's version vectors before its first heartbeat, so that a node that just

@@ -9,6 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::model::replication::vector_stream::VectorStream;
 use crate::peers::HANDSHAKE_TIMEOUT;
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::{next, open, unexpected};
@@ -84,9 +85,13 @@ async fn receive_receipts(
     receiver: &mut dyn FrameReceiver,
     shipper: &ShipperHandle,
 ) -> Result<Infallible, ConnectionError> {
+    let mut received = VectorStream::default();
     loop {
         shipper.send(match next(receiver, "a receipt").await? {
-            Message::Acknowledge(vectors) => ShipperMessage::Acknowledged(vectors),
+            Message::Acknowledge(mut vectors) => {
+                received.decompress(&mut vectors);
+                ShipperMessage::Acknowledged(vectors)
+            }
             Message::Rewind(rewind) => ShipperMessage::Rewound(rewind),
             other => return Err(unexpected(&other, "a receipt")),
         });

@@ -15,6 +15,7 @@ use crate::model::hlc::{Hlc, WallTime};
 use crate::model::idempotency::{Idempotency, IdempotencyRecord, Outcome, TransactionRejection, WriteResult};
 use crate::model::ids::{Namespace, ReplicaId};
 use crate::model::limits;
+use crate::model::lineage::Lineage;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::ChunkId;
 use crate::model::partition::{CommitRejection, PartitionState};
@@ -26,6 +27,7 @@ use crate::model::rows::{ConflictOutcome, JoinedVectors, Row};
 use crate::model::usage::{NamespaceUsage, Quota, QuotaExceeded, Usage};
 use crate::model::workspace::{ApplyError, Preparation, Workspace};
 use crate::ports::store::{Family, WriteSet};
+use crate::storage::partition::metadata::put_state;
 use crate::storage::partition::outcomes::Outcomes;
 use crate::storage::partition::purge_index::PurgeBatch;
 use crate::storage::partition::row_writer::{Repairs, RowWriter};
@@ -34,7 +36,6 @@ use crate::storage::partition::staged::put_step;
 use crate::wire::access_key;
 use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::log::{LogKey, LogSeqKey, encode_log_index};
-use crate::wire::keys::meta;
 use crate::wire::keys::row::RowKey;
 use crate::wire::values::{self, ConflictLogEntry};
 
@@ -80,6 +81,8 @@ pub struct BuiltEntry {
 pub struct EntryBuilder<'a> {
     rows: &'a StoredRows<'a>,
     state: PartitionState,
+    /// The partition's lineage before this entry.
+    stored_lineage: Lineage,
     workspace: Workspace<'a, StoredRows<'a>>,
     outcomes: Outcomes<'a>,
     /// The exhausted quotas of each namespace. Writes that would exceed them further are rejected.
@@ -106,6 +109,7 @@ impl<'a> EntryBuilder<'a> {
     pub fn new(state: PartitionState, rows: &'a StoredRows<'a>) -> Self {
         Self {
             rows,
+            stored_lineage: state.lineage.clone(),
             state,
             workspace: Workspace::new(rows),
             outcomes: Outcomes::new(rows),
@@ -141,7 +145,7 @@ impl<'a> EntryBuilder<'a> {
     /// Applies a commit replicated from another node or region, and appends it to the log
     /// unchanged.
     pub fn add_commit(&mut self, commit: EncodedCommit) -> Result<(), EntryError> {
-        self.workspace.apply(&commit.commit)?;
+        self.workspace.apply(&commit.commit, &self.state.lineage)?;
         Ok(self.log(commit)?)
     }
 
@@ -149,7 +153,18 @@ impl<'a> EntryBuilder<'a> {
     pub(super) fn replay(&mut self, commit: &EncodedCommit) -> Result<(), EntryError> {
         self.state.advance(&commit.commit, commit.bytes.len() as u64)?;
         self.has_replayed = true;
-        Ok(self.workspace.apply(&commit.commit)?)
+        Ok(self.workspace.apply(&commit.commit, &self.state.lineage)?)
+    }
+
+    /// Appends a local commit to the log, unless the commit is empty.
+    fn log_prepared(&mut self, preparation: Preparation) -> Result<(), EntryError> {
+        let Some(mut commit) = preparation.finish() else {
+            return Ok(());
+        };
+        if !self.state.lineage.is_empty() {
+            commit.deps = self.state.lineage.prune(&commit.deps);
+        }
+        Ok(self.log(commit.into())?)
     }
 
     fn log(&mut self, encoded: EncodedCommit) -> Result<(), CommitRejection> {
@@ -213,10 +228,7 @@ impl<'a> EntryBuilder<'a> {
                 break;
             }
         }
-        match preparation.finish() {
-            Some(commit) => Ok(self.log(commit.into())?),
-            None => Ok(()),
-        }
+        self.log_prepared(preparation)
     }
 
     /// Executes a transaction, or returns the stored outcome if its idempotency key has been used
@@ -282,10 +294,8 @@ impl<'a> EntryBuilder<'a> {
                 Err(rejection) => return Ok(Ok(Err(BatchRejection { position, rejection }))),
             }
             let next = preparation.restart(&self.state.vector);
-            if let Some(commit) = std::mem::replace(preparation, next).finish() {
-                self.log(commit.into())?;
-                *preparation = preparation.restart(&self.state.vector);
-            }
+            self.log_prepared(std::mem::replace(preparation, next))?;
+            *preparation = preparation.restart(&self.state.vector);
         }
         Ok(Ok(Ok(responses)))
     }
@@ -330,10 +340,7 @@ impl<'a> EntryBuilder<'a> {
                 break;
             }
         }
-        match preparation.finish() {
-            Some(commit) => Ok(self.log(commit.into())?),
-            None => Ok(()),
-        }
+        self.log_prepared(preparation)
     }
 
     /// Applies an entry built by the partition leader. The local rows must match the rows that the
@@ -512,9 +519,7 @@ impl<'a> EntryBuilder<'a> {
         self.entry.decided = self.outcomes.write_into(&mut self.writes);
         let has_changed = !self.writes.is_empty() || self.has_replayed;
         if has_changed && !mutation::is_on(Mutation::ForgetVector) {
-            let state = values::encode_partition_state(&self.state);
-            self.writes
-                .put(Family::Meta, &meta::partition_state(partition), &state);
+            put_state(&mut self.writes, &self.state, &self.stored_lineage);
         }
         if let Some(step) = &self.entry.resync_step {
             put_step(&mut self.writes, partition, step);

@@ -17,6 +17,7 @@ use crate::model::digest::RowHasher;
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
+use crate::model::lineage::Lineage;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition::PartitionState;
 use crate::model::repair::{EncodedRows, RowsByHash};
@@ -25,16 +26,16 @@ use crate::model::vector::VersionVector;
 use crate::model::workspace::ApplyError;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::entry::{EntryBuilder, EntryError};
-use crate::storage::partition::metadata::{read_digest, read_state, read_usage, set_synced};
+use crate::storage::partition::metadata::{put_state, read_digest, read_state, read_usage, set_synced};
 use crate::storage::partition::rows::{Pages, ReadError, StoredRows, read_value};
 use crate::storage::partition::snapshot_stream::{
     PartitionPlacement, SnapshotInconsistency, SnapshotValidator,
 };
 use crate::storage::partition::staged::{ReceivedChunks, SnapshotError, StagedRecords, remove_staged};
 use crate::wire::codec::DecodeError;
+use crate::wire::keys::raft;
 use crate::wire::keys::row::RowKey;
 use crate::wire::keys::staging::{self, ChunkKey, Staged};
-use crate::wire::keys::{meta, raft};
 use crate::wire::snapshot::{
     ChunkContent, Record, RecordReader, Section, SnapshotId, StoredJoin, decode_chunk, decode_join,
     encode_join,
@@ -253,8 +254,7 @@ fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> 
 /// delete the staged rows.
 fn finish(set: &mut WriteSet, state: &PartitionState, join: &StoredJoin) {
     let partition = state.partition;
-    let bytes = values::encode_partition_state(state);
-    set.put(Family::Meta, &meta::partition_state(partition), &bytes);
+    put_state(set, state, &Lineage::default());
     set_synced(set, partition, true);
     remove_staged(set, partition, Staged::Rows);
     if let Some(applied) = &join.applied {
@@ -294,6 +294,9 @@ impl<'a> RowPairs<'a> {
         while let Some(record) = self.staged.next_record()? {
             match record.section {
                 Section::State => self.source = values::decode_partition_state(&record.value)?,
+                Section::Lineage => self
+                    .source
+                    .restore_lineage(values::decode_lineage(&record.value)?),
                 Section::Row => {
                     self.next_staged = Some((record.key, record.value));
                     break;

@@ -16,6 +16,7 @@ use crate::storage::partition::snapshot_test_kit::{
 use crate::storage::partition::staged::put_step;
 use crate::storage::partition::{SnapshotSource, finish_installs, load};
 use crate::storage::stopping_store::StoppingStore;
+use crate::wire::keys::meta;
 
 const NOW: WallTime = WallTime::from_millis(5_000);
 

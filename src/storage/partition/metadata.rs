@@ -5,9 +5,10 @@ use std::ops::ControlFlow;
 use crate::model::consensus::GroupId;
 use crate::model::digest::Digest;
 use crate::model::ids::{PartitionCount, PartitionId};
+use crate::model::lineage::Lineage;
 use crate::model::partition::PartitionState;
 use crate::model::usage::NamespaceUsage;
-use crate::ports::store::{Family, Store, WriteSet};
+use crate::ports::store::{Family, Store, StoreView, WriteSet};
 use crate::storage::partition::rows::{ReadError, read_value, scan};
 use crate::storage::partition::staged::{SnapshotError, read_progress};
 use crate::wire::group::PartitionPosition;
@@ -17,10 +18,44 @@ use crate::wire::keys::{meta, raft};
 use crate::wire::raft::{StoredApplied, decode_applied};
 use crate::wire::values;
 
-pub(super) fn read_state(store: &dyn Store, partition: PartitionId) -> Result<PartitionState, ReadError> {
-    let key = meta::partition_state(partition);
-    let state = read_value(store, Family::Meta, &key, values::decode_partition_state)?;
-    Ok(state.unwrap_or_else(|| PartitionState::new(partition)))
+/// Reads a partition's state, or returns the initial state if none is stored.
+pub fn read_state(store: &dyn Store, partition: PartitionId) -> Result<PartitionState, ReadError> {
+    // The lineage only grows, so reading it last covers a concurrent write.
+    let state = store.get(Family::Meta, &meta::partition_state(partition))?;
+    let lineage = store.get(Family::Meta, &meta::lineage(partition))?;
+    decode_state(partition, state.as_deref(), lineage.as_deref())
+}
+
+/// Like [`read_state`], but reads from a point-in-time view.
+pub(super) fn view_state(view: &dyn StoreView, partition: PartitionId) -> Result<PartitionState, ReadError> {
+    let keys = [meta::partition_state(partition), meta::lineage(partition)].map(Vec::from);
+    let found = view.get_all(Family::Meta, keys.into())?;
+    decode_state(partition, found[0].as_deref(), found[1].as_deref())
+}
+
+fn decode_state(
+    partition: PartitionId,
+    state: Option<&[u8]>,
+    lineage: Option<&[u8]>,
+) -> Result<PartitionState, ReadError> {
+    let Some(state) = state else {
+        return Ok(PartitionState::new(partition));
+    };
+    let mut state = values::decode_partition_state(state)?;
+    if let Some(lineage) = lineage {
+        state.restore_lineage(values::decode_lineage(lineage)?);
+    }
+    Ok(state)
+}
+
+/// Writes a partition's state. Also writes its lineage, unless the lineage equals `stored`.
+pub(super) fn put_state(set: &mut WriteSet, state: &PartitionState, stored: &Lineage) {
+    let key = meta::partition_state(state.partition);
+    set.put(Family::Meta, &key, &values::encode_partition_state(state));
+    if state.lineage != *stored {
+        let key = meta::lineage(state.partition);
+        set.put(Family::Meta, &key, &values::encode_lineage(&state.lineage));
+    }
 }
 
 /// Reads the last Raft entry applied to a partition, and the membership at that entry.

@@ -36,7 +36,8 @@ pub use joining::{IncomingRows, check_join_space, join_rows};
 pub use load::{LoadError, LoadedPartition, load};
 pub use log::{LogEntry, commits_from, marks_from};
 pub use metadata::{
-    is_synced, read_applied, read_checkpoint, read_digest, read_position, set_all_synced, set_synced,
+    is_synced, read_applied, read_checkpoint, read_digest, read_position, read_state, set_all_synced,
+    set_synced,
 };
 pub use outcomes::{expired_outcomes, outcome_bytes};
 pub use purge_index::{PurgeBatch, PurgeEntries, PurgeScan};

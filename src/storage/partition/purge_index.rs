@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
 use crate::model::hlc::WallTime;
-use crate::model::ids::PartitionId;
+use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::record::RowId;
 use crate::model::rows::{PurgeTrigger, Row, TombstoneTally};
@@ -88,6 +88,15 @@ impl PurgeScan {
             ranges: [purge::range_through(partition, PurgeTrigger::Drop)].into(),
             expired_through: WallTime::default(),
             stable: VersionVector::new(),
+        }
+    }
+
+    /// Returns a cursor over the counters that `region` should fold.
+    pub fn folds(partition: PartitionId, region: RegionId, stable: VersionVector) -> Self {
+        Self {
+            ranges: [purge::range_through(partition, PurgeTrigger::Fold(region))].into(),
+            expired_through: WallTime::default(),
+            stable,
         }
     }
 

@@ -16,9 +16,9 @@ use crate::model::vector::{Dot, VersionVector};
 use crate::model::workspace::target_row;
 use crate::ports::store::{Family, Store, StoreView};
 use crate::storage::partition::log::commits_from;
+use crate::storage::partition::metadata::view_state;
 use crate::storage::partition::rows::{Pages, ReadError};
 use crate::wire::keys::digest::{DigestKey, decode_sum};
-use crate::wire::keys::meta;
 use crate::wire::keys::row::RowKey;
 use crate::wire::values;
 
@@ -41,11 +41,7 @@ impl Scrub {
     /// Starts a scrub of the partition's current contents.
     pub fn open(store: &dyn Store, partition: PartitionId) -> Result<Self, ReadError> {
         let view = store.view()?;
-        let state = view.get_all(Family::Meta, vec![meta::partition_state(partition).to_vec()])?;
-        let state = state.into_iter().flatten().next();
-        let state = state
-            .map(|state| values::decode_partition_state(&state))
-            .transpose()?;
+        let vector = view_state(view.as_ref(), partition)?.vector;
         let mut digest = Digest::default();
         let mut leaves = Pages::new(DigestKey::partition_range(partition));
         while let Some(page) = leaves.next_from_view(view.as_ref(), Family::Meta)? {
@@ -56,7 +52,7 @@ impl Scrub {
         Ok(Self {
             view,
             partition,
-            vector: state.map(|state| state.vector).unwrap_or_default(),
+            vector,
             hasher: RowHasher::default(),
             digest,
             computed: Digest::default(),

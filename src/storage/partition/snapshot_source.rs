@@ -20,6 +20,7 @@ use crate::model::record::RecordId;
 use crate::model::repair::RowSelection;
 use crate::model::vector::VersionVector;
 use crate::ports::store::{Family, Store, StoreView};
+use crate::storage::partition::metadata::view_state;
 use crate::storage::partition::rows::{Pages, ReadError};
 use crate::storage::partition::snapshot_stream::{family_of, range_of};
 use crate::wire::codec::DecodeError;
@@ -27,7 +28,7 @@ use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::digest::{DigestKey, decode_sum};
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::RowKey;
-use crate::wire::keys::{meta, raft, staging};
+use crate::wire::keys::{raft, staging};
 use crate::wire::raft::{StoredApplied, decode_applied};
 use crate::wire::snapshot::{
     Chain, Chunk, ChunkContent, Section, SnapshotEnd, SnapshotId, decode_progress, encode_chunk, push_record,
@@ -51,8 +52,8 @@ pub struct SentChunk {
 }
 
 /// The snapshot sections sent to another region: the partition state (which includes the version
-/// vector), the digest and the rows.
-const CROSS_REGION_SECTIONS: [Section; 3] = [Section::State, Section::Digest, Section::Row];
+/// vector), the lineage, the digest and the rows.
+const CROSS_REGION_SECTIONS: [Section; 4] = [Section::State, Section::Lineage, Section::Digest, Section::Row];
 
 /// A point-in-time snapshot of a partition, read in chunks.
 pub struct SnapshotSource {
@@ -145,9 +146,7 @@ impl SnapshotSource {
         chunk_bytes: usize,
     ) -> Result<Self, ReadError> {
         let view = store.view()?;
-        let state = view.get_all(Family::Meta, vec![meta::partition_state(partition).to_vec()])?;
-        let state = state.into_iter().flatten().next();
-        let state = state.map(|bytes| decode_partition_state(&bytes)).transpose()?;
+        let vector = view_state(view.as_ref(), partition)?.vector;
         let applied = view.get_all(Family::Raft, vec![raft::applied(partition).to_vec()])?;
         let applied = applied.into_iter().flatten().next();
         let applied = applied.map(|bytes| decode_applied(&bytes)).transpose()?;
@@ -156,7 +155,7 @@ impl SnapshotSource {
             partition,
             id,
             applied: applied.unwrap_or_default(),
-            vector: state.map(|state| state.vector).unwrap_or_default(),
+            vector,
             sections: &Section::ALL,
             wanted: RowSelection::default(),
             hasher: RowHasher::default(),

@@ -33,7 +33,9 @@ pub struct PartitionPlacement {
 
 pub(super) fn family_of(section: Section) -> Family {
     match section {
-        Section::State | Section::Digest | Section::Synced | Section::Usage => Family::Meta,
+        Section::State | Section::Lineage | Section::Digest | Section::Synced | Section::Usage => {
+            Family::Meta
+        }
         Section::Applied => Family::Raft,
         Section::Outcome => Family::Idempotency,
         Section::Log => Family::Log,
@@ -50,6 +52,7 @@ pub(super) fn family_of(section: Section) -> Family {
 pub(super) fn range_of(section: Section, partition: PartitionId) -> Option<KeyRange> {
     match section {
         Section::State => Some(single(&meta::partition_state(partition))),
+        Section::Lineage => Some(single(&meta::lineage(partition))),
         Section::Digest => Some(DigestKey::partition_range(partition)),
         Section::Applied => Some(single(&raft::applied(partition))),
         Section::Outcome => Some(idempotency::partition_range(partition)),
@@ -126,6 +129,10 @@ impl SnapshotValidator {
             Section::State => {
                 self.state = decode_partition_state(value)?;
                 *key == meta::partition_state(partition)[..] && self.state.partition == partition
+            }
+            Section::Lineage => {
+                self.state.restore_lineage(values::decode_lineage(value)?);
+                *key == meta::lineage(partition)[..]
             }
             Section::Digest => {
                 let digest_key = DigestKey::decode(key)?;

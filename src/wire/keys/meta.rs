@@ -22,6 +22,10 @@ pub(crate) const EXPIRATION_TAG: u8 = 0x11;
 pub(crate) const TOMBSTONE_TAG: u8 = 0x12;
 /// Tag of the purge index entries for the drop markers of sets and maps.
 pub(crate) const DROP_TAG: u8 = 0x13;
+/// Tag of the purge index entries for counters that need folding.
+pub(crate) const FOLD_TAG: u8 = 0x14;
+/// Key tag for partition lineages.
+const LINEAGE_TAG: u8 = 0x15;
 
 const CLOSED_TIMESTAMP_FLOOR_TAG: u8 = 0x06;
 
@@ -137,6 +141,13 @@ pub fn decode_synced(bytes: &[u8]) -> Result<bool, DecodeError> {
 pub fn partition_state(partition: PartitionId) -> [u8; 3] {
     let [high, low] = partition.0.to_be_bytes();
     [PARTITION_TAG, high, low]
+}
+
+/// Returns the key of a partition's lineage. The key is absent while the lineage is empty.
+#[must_use]
+pub fn lineage(partition: PartitionId) -> [u8; 3] {
+    let [high, low] = partition.0.to_be_bytes();
+    [LINEAGE_TAG, high, low]
 }
 
 /// Returns the key of this node's region bootstrap state.

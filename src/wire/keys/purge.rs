@@ -3,11 +3,11 @@
 //! ranges.
 
 use crate::model::hlc::WallTime;
-use crate::model::ids::PartitionId;
+use crate::model::ids::{PartitionId, RegionId};
 use crate::model::rows::PurgeTrigger;
 use crate::model::vector::Dot;
 use crate::wire::codec::DecodeError;
-use crate::wire::keys::meta::{DROP_TAG, EXPIRATION_TAG, TOMBSTONE_TAG};
+use crate::wire::keys::meta::{DROP_TAG, EXPIRATION_TAG, FOLD_TAG, TOMBSTONE_TAG};
 use crate::wire::keys::row::{KeyRange, RowKey};
 use crate::wire::keys::{KeyReader, end_of_prefix};
 
@@ -16,6 +16,13 @@ const SUBJECT: &str = "a purge index entry";
 fn prefix(tag: u8, partition: PartitionId) -> Vec<u8> {
     let [high, low] = partition.0.to_be_bytes();
     vec![tag, high, low]
+}
+
+fn region_prefix(tag: u8, partition: PartitionId, region: RegionId) -> Vec<u8> {
+    let (mut bytes, region) = (prefix(tag, partition), region.as_str().as_bytes());
+    bytes.push(u8::try_from(region.len()).expect("region names have at most 24 bytes"));
+    bytes.extend_from_slice(region);
+    bytes
 }
 
 /// Encodes the key of the entry for `trigger` and an encoded row key.
@@ -28,11 +35,9 @@ pub fn encode(partition: PartitionId, trigger: PurgeTrigger, row_key: &[u8]) -> 
             bytes.extend_from_slice(&at.as_micros().to_be_bytes());
         }
         PurgeTrigger::Drop => bytes = prefix(DROP_TAG, partition),
+        PurgeTrigger::Fold(region) => bytes = region_prefix(FOLD_TAG, partition, region),
         PurgeTrigger::Stability(Dot { replica, seq }) => {
-            let region = replica.region.as_str().as_bytes();
-            bytes = prefix(TOMBSTONE_TAG, partition);
-            bytes.push(u8::try_from(region.len()).expect("region names have at most 24 bytes"));
-            bytes.extend_from_slice(region);
+            bytes = region_prefix(TOMBSTONE_TAG, partition, replica.region);
             bytes.extend_from_slice(&replica.incarnation.0.to_be_bytes());
             bytes.extend_from_slice(&seq.to_be_bytes());
         }
@@ -51,6 +56,7 @@ pub fn decode_row_key(bytes: &[u8]) -> Result<RowKey, DecodeError> {
     let trigger_bytes = match tag {
         DROP_TAG => 0,
         EXPIRATION_TAG => 8,
+        FOLD_TAG => usize::from(reader.u8()?),
         TOMBSTONE_TAG => usize::from(reader.u8()?) + 12,
         _ => return Err(reader.error("unexpected tag")),
     };
@@ -77,18 +83,19 @@ pub fn decode_size(bytes: &[u8]) -> Result<usize, DecodeError> {
 
 /// Returns the ranges that hold all entries of a partition.
 #[must_use]
-pub fn partition_ranges(partition: PartitionId) -> [KeyRange; 3] {
-    [EXPIRATION_TAG, TOMBSTONE_TAG, DROP_TAG].map(|tag| KeyRange::from_prefix(prefix(tag, partition)))
+pub fn partition_ranges(partition: PartitionId) -> [KeyRange; 4] {
+    [EXPIRATION_TAG, TOMBSTONE_TAG, DROP_TAG, FOLD_TAG]
+        .map(|tag| KeyRange::from_prefix(prefix(tag, partition)))
 }
 
 /// Returns the range of the entries up to and including `last`: the expirations through its time,
-/// the tombstones of its replica through its sequence number, or all drop markers.
+/// the tombstones of its replica through its sequence number, or all entries with the same trigger.
 #[must_use]
 pub fn range_through(partition: PartitionId, last: PurgeTrigger) -> KeyRange {
     let first = match last {
         PurgeTrigger::Expiration(_) => PurgeTrigger::Expiration(WallTime::default()),
         PurgeTrigger::Stability(dot) => PurgeTrigger::Stability(Dot { seq: 0, ..dot }),
-        PurgeTrigger::Drop => PurgeTrigger::Drop,
+        PurgeTrigger::Drop | PurgeTrigger::Fold(_) => last,
     };
     KeyRange {
         from: encode(partition, first, &[]),

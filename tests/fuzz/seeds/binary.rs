@@ -11,6 +11,7 @@ use atoll::model::entry::{Entry, ResyncStep};
 use atoll::model::hlc::{Hlc, WallTime};
 use atoll::model::idempotency::{Fingerprint, IdempotencyKey, IdempotencyRecord, IdempotencyScope};
 use atoll::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId};
+use atoll::model::lineage::Lineage;
 use atoll::model::object::{ChunkId, ObjectValue, null_version};
 use atoll::model::partition::PartitionState;
 use atoll::model::policy::Policy;
@@ -157,6 +158,7 @@ pub(super) fn stored() -> Vec<Seed> {
         timestamps: [("us-east".parse().unwrap(), Hlc(0x6b01_7016_d902_aba0))].into(),
         log_bytes: 70_000,
         losing_versions_written: 3,
+        lineage: Lineage::default(),
         tombstones: atoll::model::rows::TombstoneTally { count: 1, bytes: 70 },
     };
     seeds.extend(valid("partition-state", [values::encode_partition_state(&state)]));
@@ -247,7 +249,7 @@ pub(super) fn stored() -> Vec<Seed> {
         [access_key_record(false), access_key_record(true)],
     ));
     let identity = Identity {
-        format_version: 6,
+        format_version: 7,
         cluster: "demo".parse().unwrap(),
         region: "us-east".parse().unwrap(),
         node: "us-east-1".parse().unwrap(),
@@ -262,7 +264,7 @@ pub(super) fn stored() -> Vec<Seed> {
     seeds.extend(valid("identity", [fuzzing::identity_bytes(&identity)]));
     seeds.extend(rejected(
         "identity",
-        [br#"{"format_version":7,"new":[]}"#.to_vec()],
+        [br#"{"format_version":99,"new":[]}"#.to_vec()],
     ));
     seeds
 }

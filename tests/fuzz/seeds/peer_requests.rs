@@ -14,6 +14,7 @@ use atoll::model::errors::{Committed, RegionError, Shedding};
 use atoll::model::health::RegionState;
 use atoll::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope, WriteResult};
 use atoll::model::ids::{Key, Namespace, PartitionId, SubKey};
+use atoll::model::lineage::Lineage;
 use atoll::model::namespace::{NamespaceChange, NamespaceConfiguration};
 use atoll::model::object::{ChunkId, null_version, upload_part};
 use atoll::model::paxos::{Ballot, Proposal};
@@ -26,7 +27,7 @@ use atoll::model::request::{
 };
 use atoll::model::results::{
     FieldPage, ListedKey, ListedObject, ListingPage, MemberPage, ObjectEntry, ObjectPage, ObjectView,
-    QueryResult, UploadPartView, UploadView,
+    PartitionDigest, QueryResult, UploadPartView, UploadView,
 };
 use atoll::model::rows::ObjectSummary;
 use atoll::model::session::{Consistency, SessionToken};
@@ -278,7 +279,12 @@ fn query_results() -> Vec<QueryResult> {
             entries: vec![(Bytes::from_static(b"key"), Bytes::from_static(b"lost"))],
             is_truncated: true,
         },
-        QueryResult::Digests(vec![(PartitionId(3), DigestSum(7), samples::vector())]),
+        QueryResult::Digests(vec![PartitionDigest {
+            partition: PartitionId(3),
+            root: DigestSum(7),
+            vector: samples::vector(),
+            lineage: Lineage::default(),
+        }]),
         QueryResult::Barrier,
         QueryResult::Object(Some(ObjectView {
             id: null_version(),

@@ -8,6 +8,7 @@ use atoll::model::access::AccessKey;
 use atoll::model::change::Commit;
 use atoll::model::hlc::WallTime;
 use atoll::model::ids::SubKey;
+use atoll::model::lineage::Lineage;
 use atoll::model::partition::delivery;
 use atoll::model::record::{RecordId, RecordType, RowId};
 use atoll::model::replication::inbox::Inbox;
@@ -95,7 +96,7 @@ fn exercise_commit(commit: &Commit) {
     let _ = inbox.take_next(&empty);
     let mut workspace = Workspace::new(&EmptyStore);
     workspace
-        .apply(commit)
+        .apply(commit, &Lineage::default())
         .expect("every change matches its record type");
     for (id, exchange) in workspace.into_overlay().rows {
         if let Some(row) = exchange.after {

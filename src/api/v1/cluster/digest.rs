@@ -11,9 +11,8 @@ use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::ClusterApi;
 use crate::api::v1::cluster::remote_region;
-use crate::model::ids::RegionId;
-use crate::model::results::DigestView;
-use crate::model::vector::VersionVector;
+use crate::model::ids::{RegionId, ReplicaId};
+use crate::model::results::{DigestView, PartitionDigest};
 use crate::wire::requests::PeerRequest;
 
 /// The digest of a region.
@@ -24,8 +23,9 @@ pub(crate) struct Digest {
     /// Hex-encoded digest of each partition.
     pub(crate) partitions: Vec<String>,
     /// Version vector of each partition: the number of changes applied from each replica. A
-    /// region's latest incarnation is keyed by the region name, and earlier ones by the name
-    /// followed by `@` and the incarnation number.
+    /// region that has written under several incarnations is keyed by its name followed by `@` and
+    /// the incarnation number. An incarnation is omitted if a later one started with all of its
+    /// changes.
     #[schema(example = json!([{"us-east": 12}]))]
     pub(crate) vector: Vec<BTreeMap<String, u64>>,
     /// All regions in the cluster. The cluster has converged when their digests match.
@@ -38,33 +38,28 @@ impl Digest {
         regions.sort_unstable();
         Self {
             root: HEXLOWER.encode(&view.root),
-            partitions: view.partitions.iter().map(|(sum, _)| sum.to_string()).collect(),
-            vector: view
+            partitions: view
                 .partitions
                 .iter()
-                .map(|(_, vector)| entries(vector))
+                .map(|digest| digest.root.to_string())
                 .collect(),
+            vector: view.partitions.iter().map(entries).collect(),
             regions: regions.iter().map(ToString::to_string).collect(),
         }
     }
 }
 
-fn entries(vector: &VersionVector) -> BTreeMap<String, u64> {
-    let mut entries = BTreeMap::new();
-    let mut dots = vector.iter().peekable();
-    while let Some(dot) = dots.next() {
-        // Replicas are sorted by region, then by incarnation.
-        let is_latest = dots
-            .peek()
-            .is_none_or(|next| next.replica.region != dot.replica.region);
-        let name = if is_latest {
-            dot.replica.region.to_string()
-        } else {
-            dot.replica.to_string()
-        };
-        entries.insert(name, dot.seq);
-    }
-    entries
+fn entries(PartitionDigest { vector, lineage, .. }: &PartitionDigest) -> BTreeMap<String, u64> {
+    let name = |replica: ReplicaId| match vector
+        .iter()
+        .filter(|dot| dot.replica.region == replica.region)
+        .count()
+    {
+        1 => replica.region.to_string(),
+        _ => replica.to_string(),
+    };
+    let pruned = lineage.prune(vector);
+    pruned.iter().map(|dot| (name(dot.replica), dot.seq)).collect()
 }
 
 /// Returns the digest of the local region, or of the region selected by `?region=`.

@@ -171,7 +171,9 @@ fn describe(delta: &Delta) -> Option<(&'static str, Value)> {
         },
         Delta::ObjectRemove { part } => ("delete", json!({"part": part})),
         // A completed upload appears as an object.
-        Delta::UploadPut { .. } | Delta::UploadRemove { .. } | Delta::Purge(_) => return None,
+        Delta::UploadPut { .. } | Delta::UploadRemove { .. } | Delta::Purge(_) | Delta::CounterFold(_) => {
+            return None;
+        }
     })
 }
 

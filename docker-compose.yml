@@ -18,21 +18,21 @@ services:
     command: serve --config /etc/atoll/one-node.toml --region us-east --node us-east-1 --data /var/lib/atoll --certs /run/secrets
     networks: [us-east, world]
     secrets: [ca.pem, auth.key, us-east-1.pem, us-east-1.key, https.pem, https.key]
-    volumes: ["us-east-1:/var/lib/atoll"]
+    volumes: ["us-east-1:/var/lib/atoll", "backups:/var/backups/atoll"]
 
   eu-west-1:
     extends: {file: deploy/compose/node.yml, service: node}
     command: serve --config /etc/atoll/one-node.toml --region eu-west --node eu-west-1 --data /var/lib/atoll --certs /run/secrets
     networks: [eu-west, world]
     secrets: [ca.pem, auth.key, eu-west-1.pem, eu-west-1.key, https.pem, https.key]
-    volumes: ["eu-west-1:/var/lib/atoll"]
+    volumes: ["eu-west-1:/var/lib/atoll", "backups:/var/backups/atoll:ro"]
 
   ap-south-1:
     extends: {file: deploy/compose/node.yml, service: node}
     command: serve --config /etc/atoll/one-node.toml --region ap-south --node ap-south-1 --data /var/lib/atoll --certs /run/secrets
     networks: [ap-south, world]
     secrets: [ca.pem, auth.key, ap-south-1.pem, ap-south-1.key, https.pem, https.key]
-    volumes: ["ap-south-1:/var/lib/atoll"]
+    volumes: ["ap-south-1:/var/lib/atoll", "backups:/var/backups/atoll:ro"]
 
   # Regional load balancers, for clients that need a specific region. S3 uses a separate port.
   # Port 8201 trusts PROXY protocol headers from the global load balancer and must stay unpublished.
@@ -113,6 +113,8 @@ volumes:
   us-east-1: {}
   eu-west-1: {}
   ap-south-1: {}
+  # Written by us-east. The other regions mount it read-only, to list, verify and restore.
+  backups: {}
   prometheus: {}
 
 # Created by scripts/secrets. Each node mounts only its own node key, and the CA key is never

@@ -61,6 +61,7 @@ fn put(number: u64) -> Transaction {
                 context: None,
             },
             expires_at: None,
+            notifications: Vec::new(),
         }],
         idempotency: None,
     }

@@ -21,6 +21,7 @@ FROM gcr.io/distroless/cc-debian12
 COPY --from=builder /atoll /usr/bin/atoll
 # Volumes persist file ownership, so the UID must stay fixed and match scripts/image.
 COPY --from=builder --chown=10001:10001 /data /var/lib/atoll
+COPY --from=builder --chown=10001:10001 /data /var/backups/atoll
 ENV ATOLL_ENDPOINT=http://127.0.0.1:8101 PATH=/usr/bin
 EXPOSE 8101/tcp 9101/tcp 7101/udp
 ARG REVISION=unknown

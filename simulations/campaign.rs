@@ -28,7 +28,7 @@ const FULL_COVERAGE_SEEDS: u64 = 1000;
 const FULL_COVERAGE_SEEDS_MULTI_NODE: u64 = 40;
 
 /// Situations that a campaign with single-node regions must reach for a pass to be meaningful.
-const REQUIRED: [&str; 66] = [
+const REQUIRED: [&str; 68] = [
     // Conflicts, detected in the logs by the checkers.
     "concurrent register writes under lww",
     "concurrent register writes under siblings",
@@ -88,6 +88,9 @@ const REQUIRED: [&str; 66] = [
     "link cut in one direction",
     "connections broken",
     "link paused",
+    // Change feeds.
+    "feed reported a lost conflict",
+    "feed replica equals the store",
     // Object data.
     "uploaded objects read in all regions",
     "unreferenced chunks removed",
@@ -158,7 +161,9 @@ impl Campaign {
     /// Returns the run for a seed.
     pub fn mix(self, seed: u64) -> Mix {
         match self {
-            Self::Faults { nodes } => splits::with_aimed_fault(fault_mix(seed, nodes).with_activity_panics()),
+            Self::Faults { nodes } => {
+                splits::with_aimed_fault(fault_mix(seed, nodes).with_activity_panics().with_feeds())
+            }
             Self::Rollbacks => rollback::mix(seed),
             Self::Splits => splits::mix(seed),
             Self::LostQuorums => lost_quorum::mix(seed),

@@ -119,6 +119,7 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
         | Mutation::PurgeOneReplica => {
             mix.workload.deletes_percent = 30;
         }
+        Mutation::ResumeWithoutRewind | Mutation::FeedIgnoresConflicts => mix.has_feeds = true,
         Mutation::SkipRepairVerification => mix = with_stray_rows(seed),
         Mutation::CompareWithoutMask => scrub_during_writes(&mut mix),
         // Force lagging nodes to catch up from snapshots.

@@ -26,6 +26,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(90);
 /// Delay before a lost quorum is reported. The production default is longer than a run.
 const QUORUM_LOST_MS: u64 = 4_000;
 
+/// Percentage of runs in which clients follow change feeds.
+const FEEDS_PERCENT: u64 = 35;
 /// Percentage of runs in which clients upload objects.
 const UPLOADS_PERCENT: u64 = 40;
 /// Grace period for unreferenced chunks, short enough that they are collected while clients run.
@@ -136,6 +138,8 @@ pub struct Mix {
     pub faults: Faults,
     /// Whether clients write expiring records. Some such runs end with all clocks off by minutes.
     pub expiring: bool,
+    /// Whether clients follow change feeds. Other runs truncate their logs as early as possible.
+    pub has_feeds: bool,
     /// Number of clients that upload objects too large to store inline.
     pub uploaders: u64,
     /// Grace period for unreferenced chunks. `None` selects the default of one day, which is longer
@@ -200,6 +204,7 @@ impl Mix {
             workload: Workload::draw(&dice, &Dice::new(seed, "batches")),
             faults: Faults::draw(&dice, &Dice::new(seed, "breakdowns"), regions),
             expiring: false,
+            has_feeds: false,
             uploaders: 0,
             garbage_grace: None,
             scrub_interval: StorageOptions::default().scrub_interval,
@@ -256,6 +261,12 @@ impl Mix {
             let is_steady = self.nodes == 1 && self.faults.freeze == 0 && self.faults.clock == 0;
             self.garbage_grace = is_steady.then_some(GARBAGE_GRACE);
         }
+        self
+    }
+
+    /// Adds change feed consumers to some runs.
+    pub fn with_feeds(mut self) -> Self {
+        self.has_feeds = Dice::new(self.seed, "feeds").percent(FEEDS_PERCENT);
         self
     }
 
@@ -319,6 +330,9 @@ impl Mix {
         }
         let parsed = ClusterConfig::parse("simulated", &text);
         let mut cluster = parsed.expect("the generated configuration is valid");
+        if !self.has_feeds {
+            cluster.replication.feed_retention = Duration::ZERO;
+        }
         if let Some(grace) = self.garbage_grace {
             // Set directly, because the value is below the minimum that the parser accepts.
             cluster.objects.garbage_grace = grace;

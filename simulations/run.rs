@@ -22,6 +22,7 @@ use crate::checkers::{self, Study};
 use crate::dice::Dice;
 use crate::evidence::{ClientId, Evidence, Moment, Settled, Violation};
 use crate::expiry;
+use crate::feeds::Consumers;
 use crate::finals::gather;
 use crate::flags;
 use crate::groups;
@@ -191,19 +192,21 @@ fn departure_report(mix: &Mix, world: World, operations: usize) -> Report {
     }
 }
 
-/// Runs the clients under faults, heals the cluster, and checks objects and expiring records.
+/// Runs the clients under faults, heals the cluster, and checks objects, feeds and expiration.
 fn run_workload(
     mix: &Mix,
     world: &mut World,
     (chaos, nodes, regions): (&mut Chaos, &mut NodeOperator, &mut RegionOperator),
     history: &History,
 ) -> Settled {
+    let consumers = Consumers::start(mix, world);
     let uploads = Uploads::start(mix, world);
     safety_phase(mix, world, (chaos, nodes, regions), history);
     let settled = liveness_phase(mix, world, (chaos, nodes, regions), history);
     if matches!(settled, Settled::After(_)) {
         objects::check(mix, world);
         uploads.check(mix, world);
+        consumers.check(mix, world);
     }
     if mix.expiring && matches!(settled, Settled::After(_)) {
         expiry::check(mix, world);

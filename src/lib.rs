@@ -8,7 +8,8 @@
 //! cli
 //! node
 //! api
-//! erasure
+//! backup sinks
+//! erasure feeds
 //! objects
 //! coordinator
 //! maintenance
@@ -44,6 +45,8 @@ pub mod api;
 #[cfg(feature = "node")]
 pub mod auth;
 #[cfg(feature = "node")]
+pub mod backup;
+#[cfg(feature = "node")]
 pub mod catalog;
 #[cfg(feature = "node")]
 pub mod cli;
@@ -51,6 +54,8 @@ pub mod cli;
 pub mod coordinator;
 #[cfg(feature = "node")]
 pub mod erasure;
+#[cfg(feature = "node")]
+pub mod feeds;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -76,6 +81,8 @@ pub mod raft;
 pub mod region;
 #[cfg(feature = "node")]
 pub mod replication;
+#[cfg(feature = "node")]
+pub mod sinks;
 #[cfg(feature = "node")]
 pub mod storage;
 #[cfg(feature = "node")]

@@ -31,6 +31,7 @@ jobs:
           - { part: compose, cache: test }
           - { part: chart, cache: check }
           - { part: s3, cache: s3 }
+          - { part: integrations, cache: s3 }
           - { part: minimal, cache: check }
     steps:
       - uses: actions/checkout@v5
@@ -44,6 +45,9 @@ jobs:
       - name: Install Valgrind
         if: matrix.part == 'instructions'
         run: sudo apt-get update && sudo apt-get install -y --no-install-recommends valgrind
+      - name: Update the package index for nats-server
+        if: matrix.part == 'integrations'
+        run: sudo apt-get update
       - run: scripts/test --full ${{ matrix.part }}
       - name: Upload the failing inputs
         if: failure() && matrix.part == 'fuzz'

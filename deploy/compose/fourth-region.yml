@@ -10,7 +10,7 @@ services:
     command: serve --config /etc/atoll/fourth-region.toml --region sa-east --node sa-east-1 --data /var/lib/atoll --certs /run/secrets
     networks: [world]
     secrets: [ca.pem, auth.key, sa-east-1.pem, sa-east-1.key, https.pem, https.key]
-    volumes: ["sa-east-1:/var/lib/atoll"]
+    volumes: ["sa-east-1:/var/lib/atoll", "backups:/var/backups/atoll:ro"]
 
 volumes:
   sa-east-1: {}

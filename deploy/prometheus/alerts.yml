@@ -294,6 +294,74 @@ groups:
           summary: "An erasure has been pending for more than a day"
           runbook_url: docs/operations/alerts.md#atollerasurepending
 
+      - alert: AtollBackupTooOld
+        expr: time() - (max by (backup) (atoll_backup_restorable_timestamp_seconds) > 0) > 900
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "The newest restore point of backup {{ $labels.backup }} is more than 15 minutes old"
+          runbook_url: docs/operations/alerts.md#atollbackuptooold
+
+      - alert: AtollBackupMissing
+        expr: max by (backup) (atoll_backup_restorable_timestamp_seconds) == 0
+        for: 30m
+        labels: {severity: page}
+        annotations:
+          summary: "No node reports a restore point for backup {{ $labels.backup }}"
+          runbook_url: docs/operations/alerts.md#atollbackupmissing
+
+      - alert: AtollBackupNotConfigured
+        expr: count(atoll_build_info) unless count(atoll_backup_restorable_timestamp_seconds)
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "The cluster has no backup"
+          runbook_url: docs/operations/alerts.md#atollbackupnotconfigured
+
+      - alert: AtollBackupMissingChunks
+        expr: max by (backup) (atoll_backup_missing_chunks) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Backup {{ $labels.backup }} is missing object data"
+          runbook_url: docs/operations/alerts.md#atollbackupmissingchunks
+
+      - alert: AtollConsumerStalled
+        expr: |
+          max by (consumer) (
+            (atoll_consumer_retained_bytes > 1048576 and atoll_consumer_idle_seconds > 3600)
+            or atoll_consumer_retained_bytes > ignoring (consumer) group_left () atoll_consumer_retention_bytes / 2
+          )
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} is not keeping up with the log"
+          runbook_url: docs/operations/alerts.md#atollconsumerstalled
+
+      - alert: AtollConsumerInvalidated
+        expr: max by (consumer) (atoll_consumer_invalidated) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The log no longer has changes that consumer {{ $labels.consumer }} has not read"
+          runbook_url: docs/operations/alerts.md#atollconsumerinvalidated
+
+      - alert: AtollSinkLagging
+        expr: max by (sink, region) (atoll_sink_lag_seconds) > 300
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Events for sink {{ $labels.sink }} are delayed by more than 5 minutes"
+          runbook_url: docs/operations/alerts.md#atollsinklagging
+
+      - alert: AtollSinkDeadLetters
+        expr: max by (sink) (atoll_sink_dead_letters) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Sink {{ $labels.sink }} has dead letters"
+          runbook_url: docs/operations/alerts.md#atollsinkdeadletters
+
       - alert: AtollVersionsDiffer
         expr: count(count by (version) (atoll_build_info)) > 1
         for: 1h

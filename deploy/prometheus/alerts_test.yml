@@ -246,3 +246,160 @@ tests:
             exp_annotations:
               summary: us-east cannot purge deleted data because of eu-west
               runbook_url: docs/operations/alerts.md#atollpurgeblocked
+
+  - name: backup too old
+    interval: 1m
+    input_series:
+      - series: atoll_backup_restorable_timestamp_seconds{backup="main", node="us-east-1"}
+        values: "60x90"
+      - series: atoll_backup_restorable_timestamp_seconds{backup="main", node="eu-west-1"}
+        values: "0x90"
+      - series: atoll_backup_restorable_timestamp_seconds{backup="current"}
+        values: "0+60x90"
+      - series: atoll_backup_restorable_timestamp_seconds{backup="new"}
+        values: "0x90"
+    alert_rule_test:
+      - {eval_time: 15m, alertname: AtollBackupTooOld, exp_alerts: []}
+      - eval_time: 25m
+        alertname: AtollBackupTooOld
+        exp_alerts:
+          - exp_labels: {severity: page, backup: main}
+            exp_annotations:
+              summary: The newest restore point of backup main is more than 15 minutes old
+              runbook_url: docs/operations/alerts.md#atollbackuptooold
+
+  - name: backup missing
+    interval: 1m
+    input_series:
+      - series: atoll_backup_restorable_timestamp_seconds{backup="main"}
+        values: "0x90"
+      - series: atoll_backup_restorable_timestamp_seconds{backup="current", node="us-east-1"}
+        values: "0+60x90"
+      - series: atoll_backup_restorable_timestamp_seconds{backup="current", node="eu-west-1"}
+        values: "0x90"
+    alert_rule_test:
+      - {eval_time: 25m, alertname: AtollBackupMissing, exp_alerts: []}
+      - eval_time: 35m
+        alertname: AtollBackupMissing
+        exp_alerts:
+          - exp_labels: {severity: page, backup: main}
+            exp_annotations:
+              summary: No node reports a restore point for backup main
+              runbook_url: docs/operations/alerts.md#atollbackupmissing
+
+  - name: backup not configured
+    interval: 1m
+    input_series:
+      - series: atoll_build_info{node="us-east-1"}
+        values: "1x90"
+      - series: atoll_backup_restorable_timestamp_seconds{backup="main"}
+        values: "_x70 0x20"
+    alert_rule_test:
+      - {eval_time: 80m, alertname: AtollBackupNotConfigured, exp_alerts: []}
+      - eval_time: 65m
+        alertname: AtollBackupNotConfigured
+        exp_alerts:
+          - exp_labels: {severity: ticket}
+            exp_annotations:
+              summary: The cluster has no backup
+              runbook_url: docs/operations/alerts.md#atollbackupnotconfigured
+
+  - name: backup missing chunks
+    interval: 1m
+    input_series:
+      - series: atoll_backup_missing_chunks{backup="main"}
+        values: "3x90"
+    alert_rule_test:
+      - {eval_time: 10m, alertname: AtollBackupMissingChunks, exp_alerts: []}
+      - eval_time: 20m
+        alertname: AtollBackupMissingChunks
+        exp_alerts:
+          - exp_labels: {severity: ticket, backup: main}
+            exp_annotations:
+              summary: Backup main is missing object data
+              runbook_url: docs/operations/alerts.md#atollbackupmissingchunks
+
+  - name: consumer stalled
+    interval: 1m
+    input_series:
+      - series: atoll_consumer_retained_bytes{consumer="feed/shop/indexer"}
+        values: "2000000x90"
+      - series: atoll_consumer_idle_seconds{consumer="feed/shop/indexer"}
+        values: "0+60x90"
+      - series: atoll_consumer_retained_bytes{consumer="backup/idle"}
+        values: "500x90"
+      - series: atoll_consumer_idle_seconds{consumer="backup/idle"}
+        values: "0+60x90"
+    alert_rule_test:
+      - {eval_time: 55m, alertname: AtollConsumerStalled, exp_alerts: []}
+      - eval_time: 70m
+        alertname: AtollConsumerStalled
+        exp_alerts:
+          - exp_labels: {severity: ticket, consumer: feed/shop/indexer}
+            exp_annotations:
+              summary: Consumer feed/shop/indexer is not keeping up with the log
+              runbook_url: docs/operations/alerts.md#atollconsumerstalled
+
+  - name: consumer near the retention limit
+    interval: 1m
+    input_series:
+      - series: atoll_consumer_retained_bytes{node="us-east-1", consumer="feed/shop/indexer"}
+        values: "0+100000000x20"
+      - series: atoll_consumer_retention_bytes{node="us-east-1"}
+        values: "2147483648x20"
+    alert_rule_test:
+      - {eval_time: 10m, alertname: AtollConsumerStalled, exp_alerts: []}
+      - eval_time: 20m
+        alertname: AtollConsumerStalled
+        exp_alerts:
+          - exp_labels: {severity: ticket, consumer: feed/shop/indexer}
+            exp_annotations:
+              summary: Consumer feed/shop/indexer is not keeping up with the log
+              runbook_url: docs/operations/alerts.md#atollconsumerstalled
+
+  - name: consumer invalidated
+    interval: 1m
+    input_series:
+      - series: atoll_consumer_invalidated{consumer="feed/shop/indexer"}
+        values: "1x90"
+    alert_rule_test:
+      - {eval_time: 3m, alertname: AtollConsumerInvalidated, exp_alerts: []}
+      - eval_time: 10m
+        alertname: AtollConsumerInvalidated
+        exp_alerts:
+          - exp_labels: {severity: ticket, consumer: feed/shop/indexer}
+            exp_annotations:
+              summary: The log no longer has changes that consumer feed/shop/indexer has not read
+              runbook_url: docs/operations/alerts.md#atollconsumerinvalidated
+
+  - name: sink lagging
+    interval: 1m
+    input_series:
+      - series: atoll_sink_lag_seconds{sink="events"}
+        values: "0+60x90"
+    alert_rule_test:
+      - {eval_time: 8m, alertname: AtollSinkLagging, exp_alerts: []}
+      - eval_time: 15m
+        alertname: AtollSinkLagging
+        exp_alerts:
+          - exp_labels: {severity: ticket, sink: events}
+            exp_annotations:
+              summary: Events for sink events are delayed by more than 5 minutes
+              runbook_url: docs/operations/alerts.md#atollsinklagging
+
+  - name: sink dead letters
+    interval: 1m
+    input_series:
+      - series: atoll_sink_dead_letters{sink="events", region="us-east"}
+        values: "2x90"
+      - series: atoll_sink_dead_letters{sink="events", region="eu-west"}
+        values: "2x90"
+    alert_rule_test:
+      - {eval_time: 3m, alertname: AtollSinkDeadLetters, exp_alerts: []}
+      - eval_time: 10m
+        alertname: AtollSinkDeadLetters
+        exp_alerts:
+          - exp_labels: {severity: ticket, sink: events}
+            exp_annotations:
+              summary: Sink events has dead letters
+              runbook_url: docs/operations/alerts.md#atollsinkdeadletters

@@ -18,7 +18,7 @@ use crate::evidence::{
 use crate::world::{CallResult, Gateway, time};
 
 /// The namespace with the default policy.
-pub(super) const PLAIN_NAMESPACE: &str = "plain";
+pub const PLAIN_NAMESPACE: &str = "plain";
 /// The namespace with a home region, which is initially the first region.
 pub const HOME_NAMESPACE: &str = "homed";
 /// The namespace that keeps siblings.

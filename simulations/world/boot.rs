@@ -276,6 +276,7 @@ impl Boot {
             blocking: BlockingWork::Inline,
             raft_entries_kept: self.machine.raft_entries_retained,
             start_empty: false,
+            scratch: std::env::temp_dir(),
             is_replica_id_confirmed: false,
             new_incarnation: false,
             tracing: TraceOptions::default(),

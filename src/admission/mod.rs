@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use strum::VariantArray as _;
+use tokio::sync::Notify;
 
 use crate::admission::pools::{Budget, Permit, Queue, Share, ShareKind};
 use crate::model::errors::RegionError;
@@ -48,6 +49,7 @@ pub struct Admissions {
     in_flight: Arc<AdmissionState>,
     is_draining: AtomicBool,
     is_stopping: AtomicBool,
+    stopping: Notify,
 }
 
 /// Node-wide resource usage, and rejection counts since startup.
@@ -319,6 +321,15 @@ impl Admissions {
     /// Stops admitting requests. Requests that were already admitted run to completion.
     pub fn stop(&self) {
         self.is_stopping.store(true, Ordering::Release);
+        self.stopping.notify_waiters();
+    }
+
+    /// Waits until [`Self::stop`] has been called.
+    pub async fn stopped(&self) {
+        let notified = self.stopping.notified();
+        if !self.is_stopping() {
+            notified.await;
+        }
     }
 
     pub fn is_stopping(&self) -> bool {

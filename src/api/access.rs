@@ -30,7 +30,7 @@ use crate::model::policy::{AccessRequest, ConditionKey, Permission, RequestConte
 use crate::ports::clock::Clock as _;
 
 /// The identity and permissions of the client that sent a request.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Caller {
     pub(crate) principal: Principal,
     pub(crate) grant: Grant,
@@ -154,7 +154,8 @@ pub(crate) fn check_policies(
     caller: &Caller,
     (headers, extensions): (&HeaderMap, &Extensions),
 ) -> Result<Option<RequestContext>, Problem> {
-    if caller.grant.policies.is_empty() {
+    // A feed includes objects, so bucket policies apply even to a key without a policy.
+    if caller.grant.policies.is_empty() && !matches!(endpoint.handler, Handler::Feeds(..)) {
         return Ok(None);
     }
     let context = policy_context(headers, extensions);
@@ -163,6 +164,7 @@ pub(crate) fn check_policies(
         | Handler::Write(..)
         | Handler::Batch
         | Handler::Namespaces(..)
+        | Handler::Feeds(..)
         | Handler::Probe(_) => {
             return Ok(Some(context));
         }
@@ -250,6 +252,35 @@ async fn authenticate(
     })?;
     *principal = Principal::Key(id);
     admit_key(security, id, holder)
+}
+
+/// Checks the credentials of a long-running request again, and returns their current grant. Does
+/// not count against rate limits.
+pub(super) fn reauthenticate(
+    security: &Security,
+    caller: &Caller,
+    authorization: Option<&HeaderValue>,
+) -> Result<Grant, Problem> {
+    let (access, now) = (&security.access, security.clock.now());
+    let (name, secret) = authorization.and_then(bearer).unwrap_or_default();
+    let grant = match (caller.principal, &access.rules.auth_key) {
+        (Principal::Key(_), _) if !security.authorizer.can_validate_keys() => {
+            return Err(Problem::unavailable(
+                "this node can no longer verify access keys: try another region",
+            ));
+        }
+        (Principal::Key(id), _) => access.authenticate(id, secret, now).map(|holder| holder.grant),
+        (Principal::Operator, Some(auth_key)) => auth_key
+            .check_login(name, secret, now)
+            .ok()
+            .map(|()| caller.grant.clone()),
+        _ => access.anonymous_role().map(Grant::for_role),
+    };
+    grant.ok_or_else(|| {
+        Problem::unauthenticated(
+            "the credentials have expired or were revoked: reconnect with a valid access key",
+        )
+    })
 }
 
 /// Admits a request from an authenticated access key, subject to the key's rate limit.

@@ -253,6 +253,7 @@ async fn every_route_requires_its_documented_role() {
                 ("{namespace}", "shop"),
                 ("{node}", "us-east-1"),
                 ("{region}", "eu-west"),
+                ("/changes", "/changes?follow=false"),
                 ("{id}", created["id"].as_str().unwrap()),
             ];
             let target = target

@@ -75,6 +75,8 @@ pub(crate) enum Handler {
     /// A namespace request, with its audit action name. Subject to load shedding, like record
     /// requests. Low-priority requests (`Atoll-Priority`) are shed first.
     Namespaces(&'static str, HandlerFn<DataApi>),
+    /// Reads a namespace's change feed, or manages its consumers.
+    Feeds(&'static str, HandlerFn<DataApi>),
     /// A cluster administration request, with its audit action name. Exempt from load shedding. The
     /// response is never cached.
     Operators(&'static str, HandlerFn<ClusterApi>),
@@ -263,7 +265,8 @@ impl Endpoint {
             Handler::Read(..) => Some((Role::Reader, Resource::Tenant)),
             Handler::Write(..) | Handler::Batch => Some((Role::Writer, Resource::Tenant)),
             Handler::Namespaces(..) if self.verb.writes() => Some((Role::Admin, Resource::Tenant)),
-            Handler::Namespaces(..) => Some((Role::Reader, Resource::Tenant)),
+            Handler::Feeds(..) if self.verb.writes() => Some((Role::Writer, Resource::Tenant)),
+            Handler::Namespaces(..) | Handler::Feeds(..) => Some((Role::Reader, Resource::Tenant)),
             Handler::Operators(..) => Some((Role::Admin, Resource::Cluster)),
             Handler::Admins(..) => Some((Role::Admin, Resource::Tenant)),
             Handler::Probe(_) => None,
@@ -286,7 +289,10 @@ impl Endpoint {
             Handler::Write(record_type, "", _) => (record_type, "put"),
             Handler::Write(record_type, name, _) => (record_type, name),
             Handler::Batch => return "batch".to_owned(),
-            Handler::Namespaces(name, _) | Handler::Operators(name, _) | Handler::Admins(name, _) => {
+            Handler::Namespaces(name, _)
+            | Handler::Feeds(name, _)
+            | Handler::Operators(name, _)
+            | Handler::Admins(name, _) => {
                 return name.to_owned();
             }
             Handler::Probe(_) => return "probe".to_owned(),

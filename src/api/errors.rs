@@ -15,6 +15,7 @@ impl From<RegionError> for Problem {
         match error {
             RegionError::Invalid(detail) => Problem::invalid(detail),
             RegionError::NotFound(detail) => Problem::not_found(detail),
+            RegionError::CursorExpired(_) => Problem::new(Code::CursorExpired, error.to_string()),
             RegionError::Conflict(detail) => Problem::new(Code::Conflict, detail),
             RegionError::Overloaded(detail) => Problem::new(Code::Overloaded, detail).retry_after(1),
             RegionError::Shed(shedding) => {

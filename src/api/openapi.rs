@@ -257,7 +257,8 @@ fn response_headers(endpoint: &Endpoint) -> Value {
     let writes = endpoint.verb.writes();
     let has_tag = endpoint.has_entity_tag();
     // Sessions do not cover namespace configuration.
-    let is_record_request = is_admitted && !matches!(endpoint.handler, Handler::Namespaces(..));
+    let is_record_request =
+        is_admitted && !matches!(endpoint.handler, Handler::Namespaces(..) | Handler::Feeds(..));
     let is_key_change = writes && matches!(endpoint.handler, Handler::Admins(..));
     add(true, "Atoll-Region", "The region that served the request");
     add(

@@ -9,7 +9,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::api::problem::Problem;
 use crate::model::access::Grant;
-use crate::model::ids::{Key, Namespace, NodeId, RegionId, SubKey};
+use crate::model::ids::{Key, NameError, Namespace, NodeId, RegionId, SubKey};
 
 /// A percent-decoding error. Positions are zero-based byte offsets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -103,6 +103,14 @@ pub(crate) fn region(segment: &str) -> Result<RegionId, Problem> {
 /// 400 if the segment is invalid.
 pub(crate) fn node(segment: &str) -> Result<NodeId, Problem> {
     decode_segment("node", segment)?.parse().map_err(invalid_path)
+}
+
+/// Parses a path segment as the name of a backup, sink or consumer.
+///
+/// # Errors
+/// 400 if the segment is invalid.
+pub(crate) fn name<T: std::str::FromStr<Err = NameError>>(segment: &str) -> Result<T, Problem> {
+    decode_segment("name", segment)?.parse().map_err(invalid_path)
 }
 
 /// Percent-decodes a path segment. `label` names it in errors.

@@ -33,6 +33,8 @@ pub(crate) enum Code {
     TooManyRequests,
     /// The request conflicts with the stored state.
     Conflict,
+    /// A change feed cannot resume from the given position.
+    CursorExpired,
     /// The precondition does not hold.
     PreconditionFailed,
     /// The body or the requested data exceeds a size limit.
@@ -53,6 +55,11 @@ pub(crate) enum Code {
 }
 
 impl Code {
+    /// Returns the value of the `code` field.
+    pub(crate) fn name(self) -> &'static str {
+        self.parts().0
+    }
+
     /// Returns the HTTP status for this code.
     pub(crate) fn status(self) -> StatusCode {
         self.parts().1
@@ -87,6 +94,11 @@ impl Code {
                 "too_many_requests",
                 StatusCode::TOO_MANY_REQUESTS,
                 "Rate limit exceeded",
+            ),
+            Self::CursorExpired => (
+                "cursor_expired",
+                StatusCode::GONE,
+                "The change feed cannot resume from this position",
             ),
             Self::Conflict => (
                 "conflict",

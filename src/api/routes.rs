@@ -13,6 +13,9 @@ fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
     let others = [
         cluster::ENDPOINTS,
         cluster::departures::ENDPOINTS,
+        cluster::backups::ENDPOINTS,
+        cluster::consumers::ENDPOINTS,
+        cluster::sinks::ENDPOINTS,
         health::ENDPOINTS,
     ];
     data::ENDPOINTS.iter().copied().chain(others)

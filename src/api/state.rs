@@ -6,10 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::auth::audit::AuditLog;
+use crate::backup::Backups;
 use crate::catalog::access::AccessCatalog;
 use crate::catalog::authorizer::Authorizer;
 use crate::catalog::key_usage::RateLimiter;
 use crate::catalog::namespaces::NamespaceCatalog;
+use crate::config::SinkConfig;
 use crate::coordinator::access_keys::AccessKeys;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::audit_head::AuditHeads;
@@ -24,11 +26,13 @@ use crate::coordinator::replication_admin::ReplicationAdmin;
 use crate::coordinator::sessions::Sessions;
 use crate::coordinator::settings_store::SettingsStore;
 use crate::erasure::Erasures;
+use crate::feeds::Feeds;
 use crate::health::status::StatusReporter;
 use crate::model::ids::RegionId;
 use crate::objects::MissingObjects;
 use crate::ports::clock::ClusterClock;
 use crate::ports::entropy::Entropy;
+use crate::sinks::Sinks;
 use crate::supervision::Registry;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
@@ -53,6 +57,8 @@ pub(crate) struct ApiSettings {
     pub(crate) s3_global_names: bool,
     /// Whether new S3 buckets have ACLs enabled by default.
     pub(crate) s3_acls: bool,
+    /// The destinations that notification configurations may refer to.
+    pub(crate) sinks: Vec<SinkConfig>,
 }
 
 /// State for authentication, authorization and audit logging, which all protocols share.
@@ -78,6 +84,8 @@ pub(crate) struct DataApi {
     pub(crate) executor: Arc<Executor>,
     pub(crate) access_keys: Arc<AccessKeys>,
     pub(crate) settings_store: Arc<SettingsStore>,
+    pub(crate) security: Arc<Security>,
+    pub(crate) feeds: Arc<Feeds>,
 }
 
 /// State of the `/v1/cluster` handlers.
@@ -99,6 +107,9 @@ pub(crate) struct ClusterApi {
     pub(crate) missing_objects: MissingObjects,
     pub(crate) region_admin: Arc<RegionAdmin>,
     pub(crate) erasures: Arc<Erasures>,
+    pub(crate) backups: Arc<Backups>,
+    pub(crate) feeds: Arc<Feeds>,
+    pub(crate) sinks: Arc<Sinks>,
     pub(crate) node_admin: Arc<NodeAdmin>,
     pub(crate) replication_admin: Arc<ReplicationAdmin>,
 }

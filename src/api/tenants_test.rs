@@ -15,6 +15,7 @@ use crate::model::namespace::NamespaceChange;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::{Action, Query, Request};
 use crate::model::usage::Usage;
+use crate::node::test_cluster::feeds::parse_events;
 
 const GET: &str = "GET /v1/data/shop/registers/k";
 const PUT: &str = "PUT /v1/data/shop/registers/k";
@@ -99,6 +100,31 @@ async fn other_tenants_data_is_indistinguishable_from_missing_data() {
         assert_eq!(request("shop").await, request("never").await, "{method} {path}");
     }
     assert_eq!(node.send(&acme, GET).await.expect(200).header("etag"), tag);
+}
+
+#[tokio::test(start_paused = true)]
+async fn feed_has_only_the_tenants_changes_and_ends_when_its_key_is_revoked() {
+    let (node, [acme, other]) = two_tenants().await;
+    let writing = async {
+        node.send_body(&other, PUT, &[], "foreign").await.expect(204);
+        node.send_body(&acme, PUT, &[], "allowed").await.expect(204);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let revoke = format!("POST /v1/cluster/keys/{}/revoke", id_of(&acme));
+        node.send(&node.login, &revoke).await.expect(200);
+        let put = "PUT /v1/data/acme%2Fshop/registers/k";
+        node.send_body(&node.login, put, &[], "too late")
+            .await
+            .expect(204);
+    };
+    let (feed, ()) = tokio::join!(
+        node.send(&acme, "GET /v1/data/shop/changes?from=snapshot"),
+        writing
+    );
+    let events = parse_events(&feed.expect(200).body);
+    let mut values: Vec<_> = events.iter().filter_map(|event| event.get("value")).collect();
+    values.dedup();
+    assert_eq!(values, ["allowed"]);
+    assert_eq!(events.last().unwrap()["code"], "unauthenticated");
 }
 
 #[tokio::test(start_paused = true)]

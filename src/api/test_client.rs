@@ -130,6 +130,7 @@ impl TestServer {
                 false => VersionVector::new(),
             },
             changes: vec![Change { record, delta }],
+            notifications: Vec::new(),
         };
         let offered = self.node.partitions()[usize::from(partition.0)].send(PartitionMessage::Offer {
             origin: Origin {

@@ -19,8 +19,8 @@ pub struct CatalogLoader {
 }
 
 impl CatalogLoader {
-    fn catalogs(&self) -> [&dyn Catalog; 2] {
-        [&*self.namespaces, &*self.access]
+    fn catalogs(&self) -> [&dyn Catalog; 3] {
+        [&*self.namespaces, &*self.access, &self.namespaces.restore]
     }
 
     /// Reloads changed system records into the catalogs.

@@ -5,10 +5,13 @@
 
 pub mod access;
 pub mod authorizer;
+pub mod consumers;
 pub mod homes;
+pub(crate) mod iam_values;
 pub mod key_usage;
 pub mod loader;
 pub mod namespace_usage;
 pub mod namespaces;
 pub mod quotas;
+pub mod restore;
 mod system_records;

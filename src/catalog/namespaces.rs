@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 
+use crate::catalog::restore::RestoreState;
 use crate::catalog::system_records::{Catalog, read_all};
 use crate::model::bucket::{self, Bucket};
 use crate::model::change::ConflictPolicy;
@@ -54,6 +55,7 @@ pub struct NamespaceCatalog {
     pub(crate) has_dropped_rows: AtomicBool,
     /// Stored names of the generations that only this node's rows prove, and no system record.
     inferred: RwLock<BTreeSet<Namespace>>,
+    pub restore: RestoreState,
 }
 
 #[derive(Debug, Default)]

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::hash::{BuildHasher as _, Hasher as _};
 use std::io::{self, IsTerminal as _, Read};
 use std::os::unix::ffi::OsStrExt as _;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use clap::Args;
@@ -16,6 +17,7 @@ use crate::cli::encoding;
 use crate::cli::error::{CliError, note};
 use crate::model::ids::{Key, NameError, Namespace, SubKey};
 use crate::model::limits;
+use crate::ports::clock::format_time;
 
 /// Arguments that identify a record.
 #[derive(Debug, Args)]
@@ -161,6 +163,39 @@ fn read_limited(source: impl Read, label: &str, limit: usize) -> Result<Bytes, C
         )));
     }
     Ok(bytes.into())
+}
+
+/// Converts a duration such as `10m` or `1h ago` to the time that long ago. Returns any other text
+/// unchanged, for the server to validate.
+pub(crate) fn absolute_time(text: &str) -> Result<String, String> {
+    let Ok(age) = humantime::parse_duration(text.trim_end_matches(" ago")) else {
+        return Ok(text.to_owned());
+    };
+    let time = SystemTime::now()
+        .checked_sub(age)
+        .filter(|time| *time >= UNIX_EPOCH);
+    time.map(format_time)
+        .ok_or_else(|| "the duration is too long".to_owned())
+}
+
+/// Prompts for `word` on a terminal before an action that cannot be undone.
+pub(crate) fn confirm(action: &str, word: &str) -> Result<(), CliError> {
+    if !std::io::stdin().is_terminal() {
+        return Err(CliError::Usage(format!(
+            "{action} cannot be undone, so nothing was changed: add --yes to confirm"
+        )));
+    }
+    note(&format!("{action} cannot be undone. Type {word:?} to confirm:"));
+    let mut reply = String::new();
+    std::io::stdin()
+        .read_line(&mut reply)
+        .map_err(|source| CliError::io("read the confirmation", source))?;
+    match reply.trim() == word {
+        true => Ok(()),
+        false => Err(CliError::Input(format!(
+            "{action} was not confirmed, so nothing was changed"
+        ))),
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! `atoll erase`: removes a key, a prefix, a namespace or a tenant from every file of every node.
 
-use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -114,7 +113,10 @@ pub(crate) async fn run(command: EraseCommand, context: &mut Context) -> Result<
     };
     let (key, prefix) = (key.as_ref().map(Key::as_str), prefix.as_ref().map(Key::as_str));
     if !options.yes {
-        confirm(&describe_scope(&namespace, key, prefix))?;
+        args::confirm(
+            &format!("erasing {}", describe_scope(&namespace, key, prefix)),
+            "erase",
+        )?;
     }
     let erasure = client.start_erasure(&namespace, key, prefix).await?;
     note(&format!(
@@ -123,27 +125,6 @@ pub(crate) async fn run(command: EraseCommand, context: &mut Context) -> Result<
     ));
     show(&client, erasure, !options.no_wait, context).await?;
     Ok(Outcome::Success)
-}
-
-fn confirm(scope: &str) -> Result<(), CliError> {
-    if !std::io::stdin().is_terminal() {
-        return Err(CliError::Usage(format!(
-            "erasing {scope} cannot be undone, so nothing was changed: add --yes to confirm"
-        )));
-    }
-    let mut reply = String::new();
-    let _ = write!(
-        std::io::stderr(),
-        "Permanently erase {scope} in all regions? Type \"erase\" to confirm: "
-    );
-    let read = std::io::stdin().read_line(&mut reply);
-    read.map_err(|source| CliError::io("read the confirmation", source))?;
-    match reply.trim() {
-        "erase" => Ok(()),
-        _ => Err(CliError::Input(
-            "the erasure was not confirmed, so nothing was changed".to_owned(),
-        )),
-    }
 }
 
 /// Prints an erasure, after waiting for its completion if `wait` is set. Returns whether the

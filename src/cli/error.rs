@@ -8,7 +8,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::cli::client::ClientError;
+use crate::cli::client::{ClientError, DotSegment};
 use crate::cli::text;
 use crate::config::ConfigError;
 
@@ -53,6 +53,12 @@ pub(crate) enum CliError {
     /// The output pipe was closed, as in `atoll keys … | head`. Not treated as a failure.
     #[error("the output pipe was closed")]
     OutputClosed,
+}
+
+impl From<DotSegment> for CliError {
+    fn from(error: DotSegment) -> Self {
+        Self::Client(error.into())
+    }
 }
 
 impl CliError {

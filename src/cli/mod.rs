@@ -23,10 +23,12 @@ pub(crate) mod text;
 
 // One file for each client command.
 mod audit;
+mod backup;
 mod batch;
 mod bucket;
 mod config;
 mod conflicts;
+mod consumer;
 mod departure;
 mod digest;
 mod erase;
@@ -47,7 +49,9 @@ mod records;
 mod recover;
 mod region;
 mod scrub;
+mod sink;
 mod status;
+mod watch;
 mod worker;
 
 #[cfg(test)]
@@ -124,6 +128,17 @@ pub(crate) enum ClientCommand {
     /// Permanently remove a key, a prefix or a tenant from the files of all nodes
     #[command(subcommand)]
     Erase(erase::EraseCommand),
+    /// Print the changes to a namespace or bucket as they happen
+    Watch(watch::WatchArgs),
+    /// Create, list, verify, prune and restore backups
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// List event sinks, and replay the events that they rejected
+    #[command(subcommand)]
+    Sink(sink::SinkCommand),
+    /// List and delete the consumers for which logs are retained
+    #[command(subcommand)]
+    Consumer(consumer::ConsumerCommand),
     /// Show regions, nodes, links, lag and backlog
     Status(status::StatusArgs),
     /// Check the health of the local node; prints one line and sets the exit code
@@ -173,6 +188,10 @@ impl ClientCommand {
             Self::Load(args) => load::run(args, context).await,
             Self::Export(args) => export::run(args, context).await,
             Self::Erase(command) => erase::run(command, context).await,
+            Self::Watch(args) => watch::run(args, context).await,
+            Self::Backup(command) => backup::run(command, context).await,
+            Self::Sink(command) => sink::run(command, context).await,
+            Self::Consumer(command) => consumer::run(command, context).await,
             Self::Status(args) => status::run(args, context).await,
             Self::Health(args) => health::run(args, context).await,
             Self::Worker(command) => worker::run(command, context).await,

@@ -161,6 +161,23 @@ pub(crate) fn ranges<T: Copy + Into<usize>>(numbers: &[T]) -> String {
     runs.collect::<Vec<_>>().join(", ")
 }
 
+/// Formats rows as aligned columns without borders, or returns `if_empty` if there are no rows.
+pub(crate) fn columns<const N: usize>(
+    header: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+    if_empty: &str,
+) -> String {
+    let mut table = table(&header, 0..0);
+    table
+        .load_preset(comfy_table::presets::NOTHING)
+        .add_rows(rows.map(|row| row.map(|cell| escape(&cell).into_owned())));
+    if table.is_empty() {
+        if_empty.to_owned()
+    } else {
+        table.trim_fmt()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -16,6 +16,7 @@
 //! - `raw`, `source`, `parse` and `parse_links`: the parser.
 
 pub mod changes;
+mod destinations;
 pub mod error;
 pub mod host_port;
 pub mod link;
@@ -34,6 +35,9 @@ mod parse_test;
 #[cfg(test)]
 mod validation_test;
 
+pub use destinations::{
+    BackupConfig, BackupLocation, BackupTarget, Delivery, SaslMechanism, SinkConfig, SinkProtocol,
+};
 pub use error::{ConfigError, FieldError};
 pub use host_port::HostPort;
 pub use link::{Direction, LinkShape};

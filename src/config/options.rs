@@ -48,10 +48,15 @@ pub struct ReplicationOptions {
     /// retains for lagging peers. Beyond this limit the oldest entries are truncated to protect the
     /// disk, and peers that still need them are shown as `resync`.
     pub log_retention_bytes: u64,
+    /// Time for which log entries are retained for change feeds.
+    pub feed_retention: Duration,
+    /// Size of a node's logs above which they are no longer retained for feeds and other consumers.
+    pub consumer_retention_bytes: u64,
 }
 
 impl ReplicationOptions {
     pub(super) fn read(table: &mut Table<'_>) -> Result<Self, ConfigError> {
+        let log_retention_bytes = table.number("log_retention_bytes", 64 * MIB..=16 * TIB, 8 * GIB)?;
         Ok(Self {
             batch_delay: table.milliseconds("batch_delay_ms", 0..=1000, 10)?,
             batch_changes: table.number("batch_changes", 1..=10_000, 100)?,
@@ -60,7 +65,13 @@ impl ReplicationOptions {
             compression_level: table.number("compression_level", 1..=19, 1)?,
             // Less than 64 MiB would not hold the data that can be in flight to one peer
             // (`UNACKED_BYTES_MAX`).
-            log_retention_bytes: table.number("log_retention_bytes", 64 * MIB..=16 * TIB, 8 * GIB)?,
+            log_retention_bytes,
+            feed_retention: table.milliseconds("feed_retention_ms", 0..=365 * DAY_MS, 3_600_000)?,
+            consumer_retention_bytes: table.number(
+                "consumer_retention_bytes",
+                MIB..=log_retention_bytes,
+                log_retention_bytes / 4,
+            )?,
         })
     }
 }

@@ -98,6 +98,8 @@ impl Source<'_> {
             auth: self.auth(&raw.auth)?,
             audit: self.audit(&raw.audit)?,
             objects: self.objects(&raw.objects)?,
+            backups: self.backups(&raw.backup, &regions)?,
+            sinks: self.sinks(&raw.sink)?,
             regions,
         })
     }

@@ -60,7 +60,7 @@ fn the_options_commented_out_in_the_shipped_file_are_the_defaults() {
         .filter(|line| line.starts_with('[') || line.contains(" = "))
         .map(|l| format!("{l}\n"))
         .collect();
-    assert_eq!(tables.lines().filter(|line| line.contains(" = ")).count(), 45);
+    assert_eq!(tables.lines().filter(|line| line.contains(" = ")).count(), 47);
     let mut config = ClusterConfig::parse("regions.toml", &format!("{MINIMAL}{tables}")).unwrap();
     // The presence of the table enables HTTPS.
     assert_eq!(config.https.take(), Some(HttpsOptions::default()));
@@ -93,6 +93,8 @@ fn every_option_is_read() {
         heartbeat_interval_ms = 50
         compression_level = 19
         log_retention_bytes = 1_073_741_824
+        consumer_retention_bytes = 2_000_000
+        feed_retention_ms = 7000
         [clock]
         max_clock_drift_ms = 250
         [storage]
@@ -141,6 +143,8 @@ fn every_option_is_read() {
             heartbeat_interval: Duration::from_millis(50),
             compression_level: 19,
             log_retention_bytes: 1_073_741_824,
+            consumer_retention_bytes: 2_000_000,
+            feed_retention: Duration::from_secs(7),
         }
     );
     assert_eq!(

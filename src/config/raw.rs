@@ -6,6 +6,8 @@
 use serde::Deserialize;
 use toml::Spanned;
 
+use crate::config::destinations::{RawBackup, RawSink};
+
 use super::link::{Bandwidth, Milliseconds, Percent};
 use super::options::{HttpsOptions, ProxyOptions};
 use super::source::RawTable;
@@ -41,6 +43,10 @@ pub(super) struct RawCluster {
     pub(super) audit: RawAudit,
     #[serde(default)]
     pub(super) objects: RawObjects,
+    #[serde(default)]
+    pub(super) backup: Vec<RawBackup>,
+    #[serde(default)]
+    pub(super) sink: Vec<RawSink>,
 }
 
 /// Unvalidated contents of the `[auth]` table.

@@ -14,6 +14,7 @@ use super::options::{
     AuditOptions, AuthOptions, ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, ProxyOptions,
     ReplicationOptions, StorageOptions,
 };
+use crate::config::destinations::{BackupConfig, SinkConfig};
 use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::health::HealthThresholds;
 use crate::model::ids::{ClusterName, NodeId, PartitionCount, RegionId, Zone};
@@ -47,6 +48,8 @@ pub struct ClusterConfig {
     pub audit: AuditOptions,
     /// Object storage settings from the `[objects]` table.
     pub objects: ObjectsOptions,
+    pub backups: Vec<BackupConfig>,
+    pub sinks: Vec<SinkConfig>,
     /// The cluster's regions, never empty. The field is private so that lookups can rely on the
     /// parser's validation.
     pub(super) regions: Vec<RegionConfig>,

@@ -17,6 +17,7 @@ use crate::coordinator::replicas::Replicas;
 use crate::coordinator::response::{QueryOutput, Response};
 use crate::coordinator::settings::{Configured, Settings};
 use crate::coordinator::writer::Writer;
+use crate::model::access::Principal;
 use crate::model::change::ConflictPolicy;
 use crate::model::errors::RegionError;
 use crate::model::record::RecordType;
@@ -194,6 +195,9 @@ impl Executor {
 
     /// Rejects consistency requirements that cannot be met regardless of where the request runs.
     fn check(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+        if execution.request.principal != Principal::Store && execution.request.accesses_records() {
+            self.namespaces.restore.check_complete()?;
+        }
         let Some(level) = execution.level else {
             let name = self
                 .namespaces

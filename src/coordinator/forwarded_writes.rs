@@ -85,6 +85,7 @@ mod tests {
             precondition: Precondition::None,
             operation: Operation::ResetCounter,
             expires_at: None,
+            notifications: Vec::new(),
         }
     }
 

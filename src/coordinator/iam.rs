@@ -1,12 +1,16 @@
-//! The `_iam` namespace, which stores access keys, audit log heads and erasures.
+//! The `_iam` namespace, which stores access keys, audit log heads and the state of cluster-wide
+//! jobs and consumers.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::catalog::iam_values;
 use crate::coordinator::executor::Executor;
 use crate::model::change::Content;
 use crate::model::errors::RegionError;
+use crate::model::feed::Cursor;
+use crate::model::hlc::WallTime;
 use crate::model::ids::Namespace;
 use crate::model::record::RecordId;
 use crate::model::request::{
@@ -16,6 +20,7 @@ use crate::model::results::QueryResult;
 use crate::model::rows::{RegisterRow, RegisterVersion, Row};
 use crate::model::session::Consistency;
 use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::wire::consumer::{Consumer, ConsumerId};
 
 /// Reads and conditionally writes `_iam` registers. All writes to the namespace use this type.
 pub(crate) struct IamRecords {
@@ -65,6 +70,24 @@ impl IamRecords {
         }
     }
 
+    /// Stores the cursor of a durable consumer, creating the consumer if necessary.
+    pub(crate) async fn store_consumer(
+        &self,
+        id: ConsumerId,
+        cursor: Cursor,
+        updated_at: WallTime,
+    ) -> Result<(), RegionError> {
+        self.write_all(vec![iam_values::put(
+            &id.key(),
+            &Consumer {
+                id,
+                cursor,
+                updated_at,
+            },
+        )])
+        .await
+    }
+
     /// Applies writes to `_iam` records atomically.
     pub(crate) async fn write_all(&self, writes: Vec<WriteRequest>) -> Result<(), RegionError> {
         let transaction = Transaction {
@@ -87,6 +110,6 @@ impl IamRecords {
             consistency: Some(Consistency::LocalQuorum),
             ..Request::new(Namespace::iam(), action)
         };
-        self.executor.execute_unlimited(request).await
+        Box::pin(self.executor.execute_unlimited(request)).await
     }
 }

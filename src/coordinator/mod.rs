@@ -48,6 +48,7 @@ pub(crate) mod node_forwarder;
 pub(crate) mod peers;
 pub(crate) mod reader;
 pub(crate) mod region_admin;
+pub(crate) mod region_log;
 pub(crate) mod regions;
 pub(crate) mod replicas;
 pub(crate) mod replication_admin;

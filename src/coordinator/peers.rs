@@ -16,6 +16,7 @@ use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::inspector::Inspector;
 use crate::coordinator::local_chunks::LocalChunks;
+use crate::coordinator::region_log::RegionLog;
 use crate::coordinator::regions::is_client_request;
 use crate::coordinator::response::Response;
 use crate::model::errors::RegionError;
@@ -42,6 +43,7 @@ pub(crate) struct PeerHandler {
     pub(crate) executor: Arc<Executor>,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) local_chunks: Arc<LocalChunks>,
+    pub(crate) region_log: Arc<RegionLog>,
 }
 
 impl PeerHandler {
@@ -146,6 +148,13 @@ impl PeerRequestHandler for PeerHandler {
                         .on_proposal(from.region, &subject, &proposal, self.executor.as_ref());
                 encode_response(&voting.await)
             }
+            PeerRequest::Log(..) | PeerRequest::LogEnds if from.region != self.identity.region => {
+                return Err(DecodeError::new("a log request", "it is from another region"));
+            }
+            PeerRequest::Log(partition, request) => {
+                encode_response(&Box::pin(self.region_log.serve(partition, *request)).await)
+            }
+            PeerRequest::LogEnds => encode_response(&self.region_log.log_ends()),
             PeerRequest::Departure(request) => Box::pin(self.departure_survey.handle(&from, request)).await,
             PeerRequest::Chunks(request) => self.local_chunks.handle_chunk_request(&from, request).await,
         })

@@ -13,6 +13,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::time::{Instant, timeout_at};
 
 use crate::admission::Admission;
+use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
 use crate::model::consensus::REGION_GROUP;
 use crate::model::errors::{Committed, RegionError};
@@ -48,25 +49,30 @@ pub(crate) struct Sessions {
     /// `None` in a single-node region.
     pub(crate) router: Option<Arc<Router>>,
     pub(crate) tokens: Arc<TokenCodec>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) replicas: Arc<Replicas>,
 }
 
 impl Sessions {
+    fn codec(&self) -> TokenCodec {
+        self.tokens.restored(self.namespaces.restore.id())
+    }
+
     /// Encodes a session token in the text form used by clients, without removed regions.
     pub(crate) fn encode_session(&self, token: &SessionToken) -> String {
         let list = self.peers.list();
         if !list.has_departed() {
-            return URL_SAFE_NO_PAD.encode(self.tokens.encode(token));
+            return URL_SAFE_NO_PAD.encode(self.codec().encode(token));
         }
         let mut token = token.clone();
         list.prune(&mut token);
-        URL_SAFE_NO_PAD.encode(self.tokens.encode(&token))
+        URL_SAFE_NO_PAD.encode(self.codec().encode(&token))
     }
 
     /// Decodes a session token sent by a client.
     pub(crate) fn decode_session(&self, text: &str) -> Result<SessionToken, TokenError> {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| TokenError::Malformed)?;
-        let mut token = self.tokens.decode(&bytes)?;
+        let mut token = self.codec().decode(&bytes)?;
         self.peers.list().prune_issued(&mut token);
         Ok(token)
     }

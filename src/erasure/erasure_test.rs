@@ -12,7 +12,7 @@ use crate::model::request::{Action, Request};
 use crate::model::results::QueryResult;
 use crate::model::rows::{Delta, Row};
 use crate::node::test_cluster::objects::content;
-use crate::node::test_cluster::{ClusterNode, TestCluster, check, until, wait_until};
+use crate::node::test_cluster::{ClusterNode, TestCluster, check, until, wait_until, write_all_types};
 use crate::ports::store::{Family, Store as _};
 
 const SECRET: &str = "s3cret-to-erase";
@@ -73,20 +73,6 @@ async fn read(node: &ClusterNode, path: &str) -> String {
     match response.status.as_u16() {
         404 => "absent".to_owned(),
         _ => String::from_utf8_lossy(&response.body).into_owned(),
-    }
-}
-
-/// Writes a record of every type under `key`.
-async fn write_all_types(node: &ClusterNode, key: &str, value: &str) {
-    for (method, kind, body) in [
-        ("PUT", "registers", value.to_owned()),
-        ("POST", "counters", json!({"add": 5}).to_string()),
-        ("PUT", "flags", json!({"enabled": true}).to_string()),
-        ("POST", "sets", json!({"add": [value]}).to_string()),
-        ("POST", "maps", json!({"set": {"field": value}}).to_string()),
-    ] {
-        let target = format!("{method} /v1/data/shop/{kind}/{key}");
-        assert!(node.api(&target, &[], &body).await.status.is_success());
     }
 }
 
@@ -306,4 +292,39 @@ async fn invalid_requests_start_no_erasure() {
         .problem(400, "invalid_request");
     let unknown = format!("GET /v1/cluster/erasures/{}", "0".repeat(20));
     server.call(&unknown).await.problem(404, "not_found");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn counters_are_not_folded_while_an_erasure_is_pending() {
+    let regions = TestCluster::builder()
+        .region("eu", 1)
+        .region("us", 1)
+        .partitions(1);
+    let mut cluster = regions.tables("[storage]\npurge_interval_ms = 50").start().await;
+    let add = async |node: &ClusterNode, amount: u32| {
+        node.write(
+            "POST /v1/data/shop/counters/k",
+            &json!({"add": amount}).to_string(),
+        )
+        .await;
+    };
+    cluster.assert_writes_replicate("linked").await;
+    cluster.node("us-1").set_partitioned("eu", true).await;
+    add(cluster.node("us-1"), 1000).await;
+    let status = erase(cluster.node("eu-1"), "namespace=shop&key=k").await;
+    // The executor stops as soon as the other region has the request, before it gets the cutoff.
+    cluster.node("us-1").set_partitioned("eu", false).await;
+    wait_for_status(cluster.node("us-1"), &status, "pending").await;
+    cluster.stop_node("eu-1").await;
+    wait_for_status(cluster.node("us-1"), &status, "is collecting and deleting").await;
+    for _ in 0..3 {
+        cluster.stop_node("us-1").await;
+        cluster.start_nodes(&["us-1"]).await;
+        add(cluster.node("us-1"), 1).await;
+    }
+    cluster.start_nodes(&["eu-1"]).await;
+    wait_for_completion(&cluster, &status).await;
+    let counter = cluster[0].api("GET /v1/data/shop/counters/k", &[], "").await;
+    assert_eq!(counter.json()["value"], 3);
+    cluster.stop().await;
 }

@@ -161,7 +161,7 @@ impl Purger {
             let blocker = if is_stored && !applied.covers_all(barrier) {
                 "waiting for the deletes to arrive"
             } else if has_logged(self.store(), partition, barrier)? {
-                "waiting for all regions to acknowledge the replication log"
+                "waiting for all regions and consumers to acknowledge the replication log"
             } else if has_staged(self.store(), partition, Staged::Rows)?
                 || !self.clear_snapshot(partition).await?
             {

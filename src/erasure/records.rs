@@ -1,30 +1,26 @@
 //! Reads and writes the system records of erasures, and searches the rows in their scopes.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use crate::catalog::iam_values;
 use crate::coordinator::iam::IamRecords;
 use crate::model::access::Grant;
-use crate::model::change::Content;
 use crate::model::erasure::{Erasure, ErasureId, Part, Receipt, Scope};
 use crate::model::errors::RegionError;
-use crate::model::ids::{Key, Namespace, NodeId, PartitionId, RegionId};
-use crate::model::placement::SYSTEM_PARTITION;
-use crate::model::record::{RecordType, RowId};
+use crate::model::ids::{Key, NodeId, PartitionId, RegionId};
+use crate::model::record::RowId;
 use crate::model::region_list::MemberState;
-use crate::model::request::{Operation, Precondition, WriteRequest};
+use crate::model::request::{Precondition, WriteRequest};
 use crate::model::rows::Row;
-use crate::model::workspace::RowSource as _;
-use crate::ports::store::{Family, Store};
+use crate::ports::store::Store;
 use crate::region::Router;
 use crate::storage::Database;
-use crate::storage::partition::{ReadError, StoredRows, erasable_rows, scan};
+use crate::storage::partition::{ReadError, erasable_rows};
 use crate::supervision::Failure;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::erasure::{self, PENDING_PREFIX, RECEIPT_PREFIX};
-use crate::wire::keys::names::{Listing, NameKey};
 use crate::wire::keys::row::RowKey;
 
 /// The records of pending erasures.
@@ -117,32 +113,12 @@ impl ErasureRecords {
         limit: usize,
         filter: impl Fn(&Part) -> bool,
     ) -> Result<Vec<(ErasureId, Part)>, ReadError> {
-        let (store, partition) = (self.database.store.as_ref(), SYSTEM_PARTITION);
-        let range = NameKey::range(&Listing {
-            namespace: &Namespace::iam(),
-            record_type: RecordType::Register,
-            is_hidden: false,
-            prefix,
-            after,
-        });
-        let mut parts = Vec::new();
-        scan(store, Family::Names, &range, |key, _| {
-            if let Some(Row::Register(row)) =
-                (StoredRows { store, partition }).row(&NameKey::decode(key)?.0.row())?
-                && let Some(content) = row
-                    .versions()
-                    .iter()
-                    .rev()
-                    .find_map(|version| version.content.as_ref())
-            {
-                parts.extend(Some(erasure::decode(&content.payload)?).filter(|(_, part)| filter(part)));
-            }
-            Ok(match parts.len() < limit {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
-            })
-        })?;
-        Ok(parts)
+        iam_values::page(
+            self.database.store.as_ref(),
+            (prefix, after),
+            limit,
+            |(_, part)| filter(part),
+        )
     }
 
     /// Returns whether any local row of a partition is in the scope and matches `filter`.
@@ -173,26 +149,15 @@ impl ErasureRecords {
         deleted: &[Key],
     ) -> Result<(), RegionError> {
         let puts = parts.iter().map(|part| {
-            let content = Content {
-                content_type: "application/octet-stream".to_owned(),
-                payload: erasure::encode(id, part),
-                expires_at: None,
-            };
             // A cutoff must never move, or it would cover writes that were promised to survive.
             let precondition = match part {
                 Part::Job(_) | Part::Cutoff(..) => Precondition::Absent,
                 _ => Precondition::None,
             };
-            let operation = Operation::PutRegister {
-                content,
-                context: None,
-            };
-            WriteRequest::new(
-                Namespace::iam(),
-                erasure::key_of(id, part),
+            WriteRequest {
                 precondition,
-                operation,
-            )
+                ..iam_values::put(erasure::key_of(id, part).as_str(), &(id, part))
+            }
         });
         let writes = puts.chain(deleted.iter().map(delete)).collect();
         self.iam.write_all(writes).await
@@ -204,8 +169,7 @@ impl ErasureRecords {
 }
 
 fn delete(key: &Key) -> WriteRequest {
-    let operation = Operation::DeleteRegister { context: None };
-    WriteRequest::new(Namespace::iam(), key.clone(), Precondition::None, operation)
+    iam_values::delete(key.as_str())
 }
 
 fn as_receipt((id, part): (ErasureId, Part)) -> Option<(ErasureId, Receipt)> {

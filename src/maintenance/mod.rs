@@ -9,6 +9,7 @@
 mod compare;
 mod conflict_log;
 mod error;
+pub(crate) mod holds;
 mod purge;
 pub(crate) mod reclaim;
 mod repair;

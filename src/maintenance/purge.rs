@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
+use crate::catalog::iam_values;
 use crate::maintenance::error::ScanError;
 use crate::maintenance::repair::run_maintenance;
 use crate::model::hlc::WallTime;
@@ -28,6 +29,7 @@ use crate::topology::group_table::GroupTable;
 use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::{PartitionTable, PartitionView};
 use crate::topology::peer_regions::PeerRegions;
+use crate::wire::erasure;
 
 /// Number of partitions that are purged concurrently, which lets their commits share an fsync.
 const PARTITIONS_IN_FLIGHT_MAX: usize = 4;
@@ -165,8 +167,13 @@ impl Purger {
         }
         if self.may_fold(partition, &stable) {
             let folds = PurgeScan::folds(partition, self.region, stable.clone());
-            self.commit_all(partition, self.next_batch(partition, folds).await?)
-                .await?;
+            let (folds, first) = self.next_batch(partition, folds).await?;
+            // A fold could move erased additions into a contribution that no cutoff covers.
+            if first.is_some()
+                && iam_values::count(self.database.store.as_ref(), erasure::PENDING_PREFIX)? == 0
+            {
+                self.commit_all(partition, (folds, first)).await?;
+            }
         }
         let scan = PurgeScan::new(partition, self.expired_through(), stable);
         let (scan, first) = self.next_batch(partition, scan).await?;

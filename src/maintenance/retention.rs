@@ -9,8 +9,11 @@ use parking_lot::Mutex;
 
 use crate::maintenance::conflict_log::ConflictLogTrimmer;
 use crate::maintenance::error::ScanError;
+use crate::maintenance::holds::Holds;
 use crate::model::ids::PartitionId;
-use crate::model::replication::retention::{LogTruncation, TruncationPlanner, truncation_bytes_min};
+use crate::model::replication::retention::{
+    LogTruncation, TruncationPlanner, excess_bytes, truncation_bytes_min,
+};
 use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use crate::ports::clock::ClusterClock;
@@ -23,9 +26,6 @@ use crate::topology::peer_regions::PeerRegions;
 
 /// Interval between retention passes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Logs over their size limit are truncated to this percentage of it, so that they do not hit the
-/// limit again immediately.
-const TRUNCATE_TO_PERCENT: u64 = 90;
 /// Maximum number of entries scanned per log in one pass. The next pass continues with the rest.
 const ENTRIES_PER_PASS_MAX: u32 = 100_000;
 
@@ -43,6 +43,7 @@ pub(crate) struct Retention {
     /// Limit on the total size of the partition logs.
     pub(crate) log_retention_bytes: u64,
     pub(crate) idempotency_retention: Duration,
+    pub(crate) holds: Holds,
 }
 
 impl Retention {
@@ -67,7 +68,8 @@ impl Retention {
 
     fn plan_truncation(&self, partition: PartitionId, pass: u32) -> Plan {
         let view = self.partitions.view(partition);
-        let excess_bytes = self.excess_bytes(view.log_bytes);
+        let total_bytes = self.partitions.log_bytes();
+        let excess_bytes = excess_bytes(view.log_bytes, total_bytes, self.log_retention_bytes);
         let bytes_min = match excess_bytes {
             0 => truncation_bytes_min(partition, self.identity.partitions, pass),
             _ => 1,
@@ -76,9 +78,20 @@ impl Retention {
         if view.log_bytes < bytes_min {
             return Ok(None);
         }
+        let holds = self.holds.of(partition, &view, total_bytes);
+        // An unreadable consumer record must not let the log fill the disk.
+        let holds = if excess_bytes > 0 {
+            holds.unwrap_or_default()
+        } else {
+            holds?
+        };
+        if excess_bytes == 0 && holds.iter().any(|hold| hold.retains_all(view.first_index)) {
+            return Ok(None);
+        }
         let watermarks: Vec<VersionVector> =
             self.peers.iter().map(|peer| peer.watermark(partition)).collect();
-        let mut planner = TruncationPlanner::new(view.first_index, &watermarks, &view.vector, excess_bytes);
+        let mut planner = TruncationPlanner::new(view.first_index, &watermarks, &view.vector, excess_bytes)
+            .with_holds(holds);
         let mut scanned = 0;
         marks_from(
             self.database.store.as_ref(),
@@ -95,19 +108,6 @@ impl Retention {
             .filter(|truncation| truncation.size_bytes >= bytes_min)
             .map(Maintenance::TruncateLog))
     }
-
-    /// Returns how many bytes to truncate from one partition's log when all logs together exceed
-    /// their size limit. Each partition contributes in proportion to the size of its log.
-    fn excess_bytes(&self, log_bytes: u64) -> u64 {
-        let (total, limit) = (self.partitions.log_bytes(), self.log_retention_bytes);
-        // The limit is inclusive.
-        if total <= limit {
-            return 0;
-        }
-        let target = u128::from(limit) * u128::from(TRUNCATE_TO_PERCENT) / 100;
-        let excess = u128::from(total).saturating_sub(target);
-        u64::try_from(excess * u128::from(log_bytes) / u128::from(total)).unwrap_or(u64::MAX)
-    }
 }
 
 struct RetentionWorker {
@@ -123,6 +123,7 @@ struct RetentionWorker {
 impl Worker for RetentionWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         self.log_limit_transition();
+        self.retention.holds.sample();
         let pass = self.pass;
         self.pass = pass.wrapping_add(1);
         let plan = move |retention: &Retention, partition| retention.plan_truncation(partition, pass);

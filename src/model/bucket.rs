@@ -46,6 +46,8 @@ pub const RESTRICT_PUBLIC_BUCKETS: &str = "RestrictPublicBuckets";
 /// Name of the document that holds the bucket's lifecycle rules. See
 /// [`Rule`](crate::model::lifecycle::Rule).
 pub const LIFECYCLE: &str = "lifecycle";
+/// Name of the document that holds the notification rules.
+pub const NOTIFICATION: &str = "notification";
 /// Name of the document that holds the bucket's tags.
 pub const TAGS: &str = "tags";
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{ReplicaId, Seq};
+use crate::model::notification::Notification;
 use crate::model::record::{RecordId, Version};
 use crate::model::rows::Collection;
 use crate::model::vector::{Dot, VersionVector};
@@ -127,6 +128,8 @@ pub struct Commit {
     pub deps: VersionVector,
     /// The changes, in order. Never empty.
     pub changes: Vec<Change>,
+    /// The S3 events to deliver, each with the index of its change.
+    pub notifications: Vec<(usize, Notification)>,
 }
 
 impl Commit {
@@ -178,7 +181,16 @@ impl Commit {
     /// Returns the approximate encoded size of the commit.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
-        self.changes.iter().map(Change::size_bytes).sum::<usize>() + 32 * (self.deps.len() + 1)
+        let notifications = self
+            .notifications
+            .iter()
+            .map(|(_, notification)| notification.size_bytes());
+        self.changes
+            .iter()
+            .map(Change::size_bytes)
+            .chain(notifications)
+            .sum::<usize>()
+            + 32 * (self.deps.len() + 1)
     }
 }
 

@@ -50,6 +50,7 @@ const PENDING_REPORTS_MAX: usize = 2;
 struct Peer {
     through: Hlc,
     after: Option<Tick>,
+    idle_after: Option<Tick>,
     pending: VecDeque<CoverageReport>,
 }
 
@@ -57,6 +58,7 @@ impl Peer {
     fn apply(&mut self, report: &CoverageReport) {
         self.through = self.through.max(report.through.unwrap_or_default());
         self.after = self.after.max(report.after);
+        self.idle_after = self.idle_after.max(report.through.and(report.after));
     }
 
     fn advance(&mut self, applied: &VersionVector) {
@@ -107,6 +109,13 @@ impl Coverage {
     #[must_use]
     pub fn through(&self, region: RegionId) -> Hlc {
         self.0.get(&region).map(|peer| peer.through).unwrap_or_default()
+    }
+
+    /// Returns a local time such that `region` assigned the timestamps of all its unapplied and
+    /// future commits after that time.
+    #[must_use]
+    pub fn idle_as_of(&self, region: RegionId) -> Option<Tick> {
+        self.0.get(&region).and_then(|peer| peer.idle_after)
     }
 
     /// Returns the local time as of which this partition is up to date with `region`. Every write

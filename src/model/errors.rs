@@ -95,6 +95,9 @@ pub enum RegionError {
     /// able to serve the request.
     #[error("{0}")]
     Unreadable(String),
+    /// A change feed cannot continue from its cursor, for the given reason.
+    #[error("{0}: discard the cursor and any data derived from the feed, and start again with a snapshot")]
+    CursorExpired(String),
 }
 
 /// The reason why low-priority requests are being shed.

@@ -62,31 +62,14 @@ impl Generations {
 /// already a tombstone.
 #[must_use]
 pub fn deletion_of(id: RowId, row: &Row) -> Option<WriteRequest> {
-    let has_data = row.size_bytes(&id) > 0;
-    let remove = Vec::from_iter(id.sub_key.clone());
-    let operation = match row {
-        Row::Register(_) => has_data.then_some(Operation::DeleteRegister { context: None })?,
-        Row::Counter(_) => has_data.then_some(Operation::ResetCounter)?,
+    let has_value = match row {
+        Row::Register(_) | Row::Counter(_) => row.size_bytes(&id) > 0,
         // The sweep of the set or map removes its marker.
-        Row::Dropped(_) => return None,
-        Row::Flag(_) => Operation::DeleteFlag,
-        Row::Member(_) => Operation::UpdateSet {
-            add: Vec::new(),
-            remove,
-        },
-        Row::Field(_) => Operation::UpdateMap {
-            set: Vec::new(),
-            remove,
-        },
-        Row::Upload(_) => Operation::UpdateUpload {
-            set: Vec::new(),
-            remove,
-        },
-        Row::Object(row) => match row.visible()?.value {
-            ObjectValue::Tombstone { .. } => return None,
-            _ => Operation::RemoveObjectVersion { id: id.sub_key? },
-        },
+        Row::Dropped(_) => false,
+        Row::Object(row) => !matches!(row.visible()?.value, ObjectValue::Tombstone { .. }),
+        Row::Flag(_) | Row::Member(_) | Row::Field(_) | Row::Upload(_) => true,
     };
+    let operation = has_value.then(|| Operation::deleting(&id))?;
     let record = id.record;
     Some(WriteRequest::new(
         record.namespace,

@@ -52,6 +52,15 @@ impl WallTime {
         self.0.saturating_sub(earlier.0) / 1000
     }
 
+    /// Subtracts `duration`, saturating at the Unix epoch.
+    #[must_use]
+    pub fn minus(self, duration: Duration) -> Self {
+        Self(
+            self.0
+                .saturating_sub(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)),
+        )
+    }
+
     /// Adds `duration`, saturating on overflow.
     #[must_use]
     pub fn plus(self, duration: Duration) -> Self {

@@ -60,6 +60,25 @@ impl Lineage {
         vector.iter().filter(|dot| !implied.covers(dot)).collect()
     }
 
+    /// Prunes any version vector, using only the incarnations for which `is_known` returns `true`.
+    /// The replica that expands the result must have applied the first commits of those incarnations.
+    #[must_use]
+    pub fn prune_known(
+        &self,
+        vector: &VersionVector,
+        is_known: impl Fn(&ReplicaId) -> bool,
+    ) -> VersionVector {
+        let usable = self
+            .0
+            .iter()
+            .filter(|(replica, _)| vector.get(replica) > 0 && is_known(replica));
+        let implied: VersionVector = usable
+            .flat_map(|(_, predecessors)| predecessors)
+            .copied()
+            .collect();
+        vector.iter().filter(|dot| !implied.covers(dot)).collect()
+    }
+
     /// Reverses [`Self::prune`] for a version vector whose changes the partition has applied.
     #[must_use]
     pub fn expand(&self, pruned: &VersionVector) -> VersionVector {
@@ -123,6 +142,7 @@ mod tests {
                 hlc: Hlc::ZERO,
                 deps: self.lineage.prune(&context),
                 changes: Vec::new(),
+                notifications: Vec::new(),
             };
             self.vector.advance(self.id, commit.first_seq);
             self.lineage.record(&commit);

@@ -1,16 +1,19 @@
 //! PURE: the store's decision logic, with no I/O, clocks or randomness.
 
 pub mod access;
+pub mod backup;
 pub mod bucket;
 pub mod change;
 pub mod chunk;
 pub mod consensus;
 pub mod coverage;
 pub mod decider;
+pub mod delivery;
 pub mod digest;
 pub mod entry;
 pub mod erasure;
 pub mod errors;
+pub mod feed;
 pub mod generations;
 pub mod health;
 pub mod hlc;
@@ -23,6 +26,7 @@ pub mod missing_chunks;
 pub mod mutation;
 pub mod namespace;
 pub mod network;
+pub mod notification;
 pub mod object;
 pub mod partition;
 pub mod partition_set;
@@ -39,6 +43,7 @@ pub mod repair;
 pub mod replication;
 pub mod request;
 pub mod restart_budget;
+pub mod restore;
 pub mod results;
 pub mod rows;
 #[cfg(test)]

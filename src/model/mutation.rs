@@ -163,6 +163,10 @@ pub enum Mutation {
     /// The version vector entries of retired incarnations are discarded while rows still depend on
     /// them.
     PruneLiveEntries,
+    /// A change feed resumes in another region without rewinding to a prefix of that region's log.
+    ResumeWithoutRewind,
+    /// A change feed reports the value of a change that lost a conflict.
+    FeedIgnoresConflicts,
 }
 
 #[cfg(feature = "simulation")]

@@ -287,6 +287,15 @@ pub fn acl_sub_key(id: &SubKey) -> Option<SubKey> {
     SubKey::new(&format!("tags/{id}/acl")).ok()
 }
 
+/// Returns the ID of the version that a row belongs to, given the sub-key of the version, its tags
+/// or its ACL.
+#[must_use]
+pub fn owning_version(part: &SubKey) -> SubKey {
+    let id = part.as_str().split('/').nth(1);
+    id.and_then(|id| SubKey::new(id).ok())
+        .unwrap_or_else(|| part.clone())
+}
+
 /// Returns the sub-key of an upload part, or `None` if the upload ID is too long. Part 0 holds the
 /// metadata of the object being uploaded.
 #[must_use]

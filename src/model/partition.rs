@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::model::change::{Change, Commit};
-use crate::model::hlc::Hlc;
+use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{LogIndex, PartitionCount, PartitionId, RegionId, ReplicaId, Seq};
 use crate::model::lineage::Lineage;
 use crate::model::mutation::{self, Mutation};
@@ -45,6 +45,18 @@ pub struct PartitionState {
     pub losing_versions_written: u64,
     /// The tombstones in the stored rows.
     pub tombstones: TombstoneTally,
+    pub unlogged: Unlogged,
+}
+
+/// Bounds on the changes to a partition's rows that its log does not contain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Unlogged {
+    /// The highest timestamp of a change that was truncated, or received through a resync.
+    pub through: Hlc,
+    /// The last log entry before the most recent resync.
+    pub resynced_after: LogIndex,
+    /// Time at which anti-entropy last replaced rows.
+    pub repaired_at: WallTime,
 }
 
 /// A commit is inconsistent with the applied state. This only results from a protocol violation by
@@ -116,6 +128,7 @@ impl PartitionState {
             log_bytes: 0,
             losing_versions_written: 0,
             tombstones: TombstoneTally::default(),
+            unlogged: Unlogged::default(),
         }
     }
 
@@ -184,6 +197,8 @@ impl PartitionState {
     /// Merges the source region's version vector and timestamps at the end of a resync, once all
     /// its rows have been merged. Changes obtained through a resync are not in the local log.
     pub fn join(&mut self, source: &Self) {
+        self.unlogged.through = self.unlogged.through.max(source.last_hlc);
+        self.unlogged.resynced_after = self.applied_index;
         self.vector.merge(&source.vector);
         self.lineage.merge(&source.lineage);
         self.last_hlc = self.last_hlc.max(source.last_hlc);

@@ -17,6 +17,7 @@ fn commit(origin: &str, first_seq: Seq, changes: usize, deps: &[(&str, Seq)]) ->
         hlc: Hlc(first_seq.saturating_mul(100)),
         deps: vector(deps),
         changes: vec![Change { record, delta }; changes],
+        notifications: Vec::new(),
     }
 }
 

@@ -129,6 +129,8 @@ pub enum RegionListError {
          reactivate a leaving region with `atoll region decommission --cancel`"
     )]
     LastRegion(RegionId),
+    #[error("region {0} cannot be its own successor: name a region that remains")]
+    OwnSuccessor(RegionId),
     #[error("the nodes of region {region} are not valid: {reason}")]
     Nodes { region: RegionId, reason: String },
     #[error(
@@ -346,9 +348,14 @@ impl RegionList {
     fn join(&self, region: RegionId, nodes: Vec<NodeAddress>) -> Result<Self, RegionListError> {
         self.require_idle()?;
         let linked = self.entries.iter().filter(|entry| entry.state.is_linked());
-        let mut taken = linked.flat_map(|entry| entry.nodes.iter().map(move |node| (entry.id, node.node)));
-        let clash = taken.find(|(_, taken)| nodes.iter().any(|node| node.node == *taken));
-        let clash = clash.map(|(owner, node)| format!("node {node} already belongs to region {owner}"));
+        let mut taken = linked.flat_map(|entry| entry.nodes.iter().map(move |node| (entry.id, node)));
+        let clash = taken.find_map(|(owner, NodeAddress { node, address })| {
+            if nodes.iter().any(|new| new.node == *node) {
+                return Some(format!("node {node} already belongs to region {owner}"));
+            }
+            let is_shared = nodes.iter().any(|new| new.address == *address);
+            is_shared.then(|| format!("{address} is already the address of node {node} in region {owner}"))
+        });
         if let Some(reason) = nodes_error(&nodes).or(clash) {
             return Err(RegionListError::Nodes { region, reason });
         }

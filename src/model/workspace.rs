@@ -13,8 +13,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use crate::model::change::{Change, ChangeMeta, Commit, ConflictPolicy, Delta};
+use crate::model::feed::Resolution;
 use crate::model::hlc::WallTime;
-use crate::model::ids::SubKey;
+use crate::model::ids::{Seq, SubKey};
 use crate::model::lineage::Lineage;
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::{RecordId, RecordType, RowId};
@@ -100,6 +101,7 @@ struct UndoLog {
     summaries: Vec<(RecordId, Option<Summary>)>,
     losing_versions_len: usize,
     sibling_policies_len: usize,
+    resolutions_len: usize,
 }
 
 #[derive(Debug)]
@@ -110,6 +112,8 @@ pub struct Workspace<'a, S> {
     undo: Option<UndoLog>,
     /// Total [`Row::stored_bytes`] of the rows loaded into the overlay.
     read_bytes: usize,
+    /// The resolutions of the current commit's changes, for change feeds.
+    resolutions: Vec<(Seq, Resolution)>,
 }
 
 /// After any error, the overlay is inconsistent and must be discarded.
@@ -120,12 +124,18 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             overlay: Overlay::default(),
             undo: None,
             read_bytes: 0,
+            resolutions: Vec::new(),
         }
     }
 
     pub fn has_losing_versions_or_chunks(&self) -> bool {
         let mut rows = self.overlay.rows.keys();
         !self.overlay.losing_versions.is_empty() || rows.any(|row| row.record.record_type.has_chunks())
+    }
+
+    /// Returns the resolutions of the changes that were applied since the previous call.
+    pub fn take_resolutions(&mut self) -> Vec<(Seq, Resolution)> {
+        std::mem::take(&mut self.resolutions)
     }
 
     pub fn into_overlay(self) -> Overlay {
@@ -193,8 +203,18 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         let old = needs_undo.then(|| entry.after.clone());
         let row = entry.after.take();
         let before = RowBefore::from_row(row.as_ref());
+        let purged = match (&change.delta, &row) {
+            (Delta::Purge(purge), Some(row)) if purge.removes_value_of(row) => Some(Resolution::Purged),
+            _ => None,
+        };
         let (after, losing_versions) =
             rows::merge(row, &change.delta, change_context).map_err(ApplyError::Mismatch)?;
+        let resolution = match change.delta {
+            Delta::Purge(_) => purged,
+            _ => Resolution::of_conflict(change_context, after.as_ref(), &losing_versions),
+        };
+        self.resolutions
+            .extend(resolution.map(|resolution| (change_context.dot.seq, resolution)));
         self.update_summary(&id, before, after.as_ref())?;
         self.record_losing_versions(&id, losing_versions);
         if let (Delta::Register { policy, .. }, Some(Row::Register(row))) = (&change.delta, &after)
@@ -312,6 +332,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             rows: Vec::new(),
             summaries: Vec::new(),
             losing_versions_len: self.overlay.losing_versions.len(),
+            resolutions_len: self.resolutions.len(),
             sibling_policies_len: self.overlay.sibling_policies.len(),
         });
     }
@@ -351,6 +372,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
                 entry.after = before;
             }
         }
+        self.resolutions.truncate(undo.resolutions_len);
         self.overlay.losing_versions.truncate(undo.losing_versions_len);
         self.overlay.sibling_policies.truncate(undo.sibling_policies_len);
     }

@@ -38,6 +38,7 @@ fn write(key: &str, operation: Operation) -> WriteRequest {
         precondition: Precondition::None,
         operation,
         expires_at: None,
+        notifications: Vec::new(),
     }
 }
 

@@ -126,6 +126,7 @@ impl Region {
             hlc: Hlc(hlc),
             deps: VersionVector::new(),
             changes,
+            notifications: Vec::new(),
         };
         let mut workspace = Workspace::new(&self.tables);
         workspace.apply(&commit, &Lineage::default()).unwrap();
@@ -160,6 +161,7 @@ fn request(operation: Operation) -> WriteRequest {
         precondition: Precondition::None,
         operation,
         expires_at: None,
+        notifications: Vec::new(),
     }
 }
 
@@ -423,6 +425,7 @@ fn change_with_mismatched_type_is_rejected() {
         hlc: Hlc(1),
         deps: VersionVector::new(),
         changes: vec![mismatched],
+        notifications: Vec::new(),
     };
     let tables = Tables::default();
     let mut workspace = Workspace::new(&tables);

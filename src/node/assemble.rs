@@ -64,6 +64,8 @@ struct Subtrees {
     maintenance: Supervisor,
     objects: Supervisor,
     erasure: Supervisor,
+    feeds: Supervisor,
+    backup: Supervisor,
     /// Keeps the tree running if the caller retains no reference to the root.
     _root: Arc<Supervisor>,
 }
@@ -78,6 +80,8 @@ impl Subtrees {
             maintenance: root.subtree("maintenance"),
             objects: root.subtree("objects"),
             erasure: root.subtree("erasure"),
+            feeds: root.subtree("feeds"),
+            backup: root.subtree("backup"),
             _root: Arc::clone(root),
         }
     }
@@ -129,19 +133,28 @@ impl Assembly {
             region_table: Arc::clone(&joined.regions),
             raft: raft.clone(),
             max_staleness: cluster.http.max_staleness,
+            max_clock_drift: cluster.clock.max_clock_drift,
             credentials: hooks.credentials,
             configuration: hooks.configuration,
         };
         let coordinator = wiring::coordinator::build(&handles, parts);
         let objects = wiring::objects::build(&handles, &coordinator, cluster);
         let erasures = wiring::erasure::build(&handles, &coordinator, raft.as_ref());
+        let consumers = wiring::consumers::build(
+            cluster,
+            &handles,
+            &coordinator,
+            &objects,
+            raft.as_ref(),
+            &ports.scratch,
+        );
         let metrics = wiring::metrics::bind(&handles, hooks.render_metrics);
         let surface = wiring::api::build(
             cluster,
             &handles,
             &coordinator,
             objects,
-            Arc::clone(&erasures),
+            (Arc::clone(&erasures), &consumers),
             hooks.requests,
             metrics,
         );
@@ -173,6 +186,9 @@ impl Assembly {
             raft,
         };
         wiring::erasure::start(&handles, &coordinator, parts, &subtrees.erasure);
+        consumers.feeds.start(&subtrees.feeds);
+        consumers.sinks.start(&subtrees.feeds);
+        consumers.backups.start(&subtrees.backup);
         Ok(Self {
             subtrees,
             handles,
@@ -243,6 +259,8 @@ impl Assembly {
         self.subtrees.maintenance.cancel();
         self.subtrees.objects.cancel();
         self.subtrees.erasure.cancel();
+        self.subtrees.feeds.cancel();
+        self.subtrees.backup.cancel();
         if let Some(groups) = self.groups {
             let peers_notified_at =
                 Instant::now() + self.handles.replication.heartbeat_interval + REGION_ROUND_TRIP;
@@ -263,6 +281,8 @@ impl Assembly {
         self.subtrees.maintenance.stop().await;
         self.subtrees.objects.stop().await;
         self.subtrees.erasure.stop().await;
+        self.subtrees.feeds.stop().await;
+        self.subtrees.backup.stop().await;
         self.subtrees.replication.stop().await;
         self.subtrees.partitions.stop().await;
         self.subtrees.coordinator.stop().await;

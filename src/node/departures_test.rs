@@ -321,6 +321,7 @@ fn late_commit(node: &ClusterNode, replica: ReplicaId) -> (PartitionId, EncodedC
             .plus(1),
         deps: VersionVector::new(),
         changes: vec![change],
+        notifications: Vec::new(),
     };
     (partition, EncodedCommit::from(commit))
 }

@@ -88,6 +88,7 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         blocking: BlockingWork::Inline,
         raft_entries_kept: limits::RAFT_ENTRIES_RETAINED,
         start_empty: false,
+        scratch: std::env::temp_dir(),
         // Skips confirming the replica ID with other regions.
         is_replica_id_confirmed: true,
         new_incarnation: false,

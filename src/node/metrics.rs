@@ -24,6 +24,7 @@ use crate::model::ids::RegionId;
 use crate::model::region_list::RegionList;
 use crate::model::replication::resync::ResyncProgress;
 use crate::model::rows::{ConflictOutcome, LossReason};
+use crate::node::consumer_metrics::render_consumers;
 use crate::node::erasure_metrics::render_erasures;
 use crate::node::metrics_page::{Page, label};
 use crate::node::object_metrics::render_objects;
@@ -137,6 +138,7 @@ impl NodeMetrics {
             handles.clock.tick(),
         );
         render_erasures(&mut page, &handles.counters.erasures);
+        render_consumers(&mut page, handles);
         render_work(&mut page, &handles.admissions, &handles.counters);
         render_workers(&mut page, &handles.workers);
         render_keys(&mut page, &handles.access.rules, &handles.authorizer);

@@ -8,6 +8,7 @@ mod bootstrap;
 #[cfg(test)]
 mod buckets_test;
 mod configuration;
+mod consumer_metrics;
 #[cfg(test)]
 mod departures_test;
 #[cfg(test)]

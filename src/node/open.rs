@@ -11,6 +11,9 @@ use crate::storage::{
     ExpectedIdentity, FileChunks, Identity, RocksConfig, RocksStore, bump_incarnation, check_or_create,
 };
 
+/// The subdirectory of the data directory for temporary files.
+pub(super) const SCRATCH_DIRECTORY: &str = "backup-scratch";
+
 pub(super) struct OpenedStore {
     pub(super) store: Arc<RocksStore>,
     pub(super) chunks: Arc<FileChunks>,
@@ -58,6 +61,8 @@ pub(super) async fn open_store(
             );
         }
         store.clear_torn_tail()?;
+        // A crash can leave temporary files. The directory usually does not exist.
+        let _ = std::fs::remove_dir_all(dir.join(SCRATCH_DIRECTORY));
         let store = Arc::new(store);
         let chunks = FileChunks::open(&dir, Arc::<RocksStore>::clone(&store), Arc::new(clock))?;
         Ok(OpenedStore {

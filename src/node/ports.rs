@@ -1,5 +1,6 @@
 //! The port implementations that a node runs on, which are real, in-memory or simulated.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::auth::audit::AuditLog;
@@ -48,6 +49,8 @@ pub struct NodePorts {
     pub access: AccessRules,
     /// Audit log for requests. `None` disables audit logging.
     pub audit: Option<Arc<AuditLog>>,
+    /// Directory for the temporary files of backups and restores. Created on demand.
+    pub scratch: PathBuf,
 }
 
 impl NodePorts {

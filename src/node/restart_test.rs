@@ -68,6 +68,7 @@ fn crash_actor(handle: &PartitionHandle) {
             record,
             delta: Delta::MemberAdd { member },
         }],
+        notifications: Vec::new(),
     };
     let origin = Origin {
         region,

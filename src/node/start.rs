@@ -14,7 +14,7 @@ use crate::node::access::access_rules;
 use crate::node::assemble::{Assembly, NodeHooks};
 use crate::node::fence::Fence;
 use crate::node::metrics::NodeMetrics;
-use crate::node::open::open_store;
+use crate::node::open::{SCRATCH_DIRECTORY, open_store};
 use crate::node::options::NodeOptions;
 use crate::node::ports::NodePorts;
 use crate::node::reloadable_server::ReloadableServer;
@@ -292,6 +292,7 @@ impl NodeResources {
             tracing: self.options.tracing.clone(),
             access,
             audit: Some(Arc::clone(&self.audit)),
+            scratch: self.options.data.join(SCRATCH_DIRECTORY),
         };
         let (metrics, store) = (Arc::clone(&self.metrics), Arc::clone(&self.store));
         let credentials = network.credentials();

@@ -36,7 +36,7 @@ enum Needs {
     Raft,
     /// The region has several nodes, and the activity finishes once they have a quorum.
     RaftStartup,
-    /// The node is a [`Node`] with HTTPS and an `auth.key`.
+    /// The node is a [`Node`] with HTTPS, an `auth.key`, a backup and a sink.
     FullNode,
 }
 
@@ -86,6 +86,11 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("erasure/jobs", Worker, false, Nothing),
     ("erasure/delete", Worker, false, Nothing),
     ("erasure/purge", Worker, false, Nothing),
+    ("feeds/frontier", Worker, false, Nothing),
+    ("feeds/consumers", Worker, false, Nothing),
+    ("feeds/sink", Worker, false, FullNode),
+    ("backup/jobs", Worker, false, FullNode),
+    ("backup/archive", Worker, false, FullNode),
 ];
 
 fn activities(conditions: &[Needs]) -> Vec<(&'static str, Kind, bool)> {
@@ -254,6 +259,7 @@ async fn start_full_node(certificates: &CertificateDir) -> (Node, String) {
     certificates.write_node(node, &pair, Overwrite::Keep).unwrap();
     let dir = certificates.ca_certificate().parent().unwrap().to_owned();
     AuthKey::create(&dir.join(auth::FILE_NAME)).unwrap();
+    let target = dir.join("backup");
     let options = NodeOptions {
         region,
         node,
@@ -272,6 +278,8 @@ async fn start_full_node(certificates: &CertificateDir) -> (Node, String) {
         let text = format!(
             "cluster = 'test'
             partitions = 2
+            backup = [{{name = 'main', region = 'us', target = {target:?}}}]
+            sink = [{{name = 'hook', url = 'http://127.0.0.1:1'}}]
             [auth]
             anonymous = 'admin'
             [https]

@@ -17,6 +17,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace};
 use crate::model::lifecycle::{Candidate, ExpiredKind, Rule};
 use crate::model::limits;
+use crate::model::notification::{Cause, EventType, Notification};
 use crate::model::object::upload_part;
 use crate::model::partition_set::PartitionSet;
 use crate::model::placement::partition_of;
@@ -208,7 +209,20 @@ impl Expirer {
         operation: Operation,
         expiry: ExpiryContext<'_>,
     ) -> Result<bool, RegionError> {
-        let write = WriteRequest::new(bucket.clone(), key, Precondition::None, operation);
+        let mut write = WriteRequest::new(bucket.clone(), key, Precondition::None, operation);
+        if let (Operation::ExpireVersion { .. }, Some(settings)) = (&write.operation, expiry.settings) {
+            for event in [
+                EventType::ExpirationDelete,
+                EventType::ExpirationDeleteMarkerCreated,
+            ] {
+                write.notifications.extend(Notification::matching(
+                    settings,
+                    &write.key,
+                    event,
+                    Cause::default,
+                ));
+            }
+        }
         let write = Action::Write(Transaction {
             bucket: expiry.settings.map(Bucket::revision),
             ..Transaction::single(write)

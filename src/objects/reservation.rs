@@ -38,6 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) enum UploadKind {
     /// An object version, which replaces the `null` version unless the bucket keeps versions.
     Object { keeps_versions: bool },
+    /// An object version from a backup, which may exceed the size limit of a single upload.
+    Restore { keeps_versions: bool },
     /// A part of a multipart upload, which replaces an earlier part of the given size.
     Part { replaced_bytes: u64 },
 }
@@ -206,7 +208,7 @@ impl Reservations {
     ) -> Result<Growth, RegionError> {
         let (records, replaced) = match to.kind {
             UploadKind::Part { replaced_bytes } => (0, replaced_bytes),
-            UploadKind::Object { keeps_versions } => {
+            UploadKind::Object { keeps_versions } | UploadKind::Restore { keeps_versions } => {
                 let query = ObjectQuery::Version {
                     bucket: to.bucket.clone(),
                     key: to.key.clone(),

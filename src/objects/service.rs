@@ -127,6 +127,33 @@ impl Objects {
         ObjectReader::open(&self.replicas, stored, partition, version, range, admission).await
     }
 
+    /// Checks that every chunk of a version is stored on a reachable node.
+    pub(crate) async fn check_readable(
+        &self,
+        bucket: &Namespace,
+        key: &Key,
+        version: &ObjectVersion,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        let partition = self.partition(bucket, key);
+        let chunks = self.replicas.all_chunks(partition, version).await?;
+        self.replicas
+            .check_available(
+                partition,
+                futures_util::stream::iter(chunks.into_iter().map(Ok)),
+                admission,
+            )
+            .await
+    }
+
+    /// Reads a chunk that a row of `partition` refers to, from any node that has it.
+    pub(crate) async fn read_chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RegionError> {
+        match self.replicas.read_local(id).await {
+            Some(bytes) => Ok(bytes),
+            None => self.replicas.fetch(partition, id).await,
+        }
+    }
+
     fn partition(&self, bucket: &Namespace, key: &Key) -> PartitionId {
         partition_of(bucket, key, self.identity.partitions)
     }
@@ -153,7 +180,7 @@ impl Objects {
         };
         transaction.writes.iter().find_map(|write| {
             let version = match &write.operation {
-                Operation::PutObject { version, .. } => version,
+                Operation::PutObject { version, .. } | Operation::RestoreObject { version, .. } => version,
                 Operation::UpdateUpload { set, .. } => &set.first()?.1,
                 _ => return None,
             };

@@ -22,7 +22,7 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
 use crate::model::placement::partition_of;
 use crate::objects::replicas::ChunkReplicas;
-use crate::objects::reservation::{Destination, Reservation, Reservations};
+use crate::objects::reservation::{Destination, Reservation, Reservations, UploadKind};
 use crate::ports::chunks::ChunkPin;
 use crate::storage::NodeChunks;
 use crate::topology::identity::NodeIdentity;
@@ -101,8 +101,12 @@ impl Uploader {
         E: Send,
     {
         let (started_at, mut upload) = (Instant::now(), Upload::new(self, to, admission));
+        let size_max = match to.kind {
+            UploadKind::Restore { .. } => u64::MAX,
+            _ => limits::OBJECT_UPLOAD_BYTES_MAX,
+        };
         match declared_size.filter(|size| *size > limits::OBJECT_INLINE_BYTES_MAX as u64) {
-            Some(size) if size > limits::OBJECT_UPLOAD_BYTES_MAX => return Err(StoreFailure::TooLarge),
+            Some(size) if size > size_max => return Err(StoreFailure::TooLarge),
             Some(size) => upload.reserve(to, size).await?,
             None => {}
         }
@@ -110,7 +114,7 @@ impl Uploader {
         while let Some(piece) = body.next().await {
             let mut piece = piece.map_err(StoreFailure::Body)?;
             size += piece.len() as u64;
-            if size > limits::OBJECT_UPLOAD_BYTES_MAX {
+            if size > size_max {
                 return Err(StoreFailure::TooLarge);
             }
             if size <= limits::OBJECT_INLINE_BYTES_MAX as u64 {

@@ -492,6 +492,10 @@ impl PartitionEngine {
         {
             self.trace_committed(trace);
         }
+        self.services
+            .partitions
+            .watchers
+            .on_written(self.partition, &built.entry);
         self.publish_state();
         if let Some(last) = committed.last() {
             self.on_applied(last, is_barrier);

@@ -45,6 +45,7 @@ fn commit(record: &RecordId, first_seq: u64, changes: usize) -> EncodedCommit {
         hlc: Hlc(first_seq),
         deps: VersionVector::new(),
         changes: vec![change; changes],
+        notifications: Vec::new(),
     };
     commit.into()
 }

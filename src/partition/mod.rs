@@ -10,6 +10,7 @@ mod apply_queue;
 mod catalogs;
 mod engine;
 mod entry;
+pub(crate) mod events;
 pub(crate) mod fetch;
 mod group;
 mod handle;

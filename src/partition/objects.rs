@@ -103,7 +103,7 @@ fn updated_attributes(
 }
 
 /// Reads the requested version of an object, or the current version if `requested` is `None`.
-fn version(
+pub(super) fn version(
     rows: &StoredRows<'_>,
     record: &RecordId,
     requested: Option<&SubKey>,

@@ -19,6 +19,7 @@ use crate::model::request::PageRequest;
 use crate::model::results::{ConflictPage, ConflictView, FieldPage, ListedKey, ListingPage, MemberPage};
 use crate::model::rows::{Collection, DropMarker, Row, Summary};
 use crate::model::workspace::RowSource as _;
+use crate::ports::blocking::BlockingTaskError;
 use crate::ports::error_chain;
 use crate::ports::store::{Family, Store, StoreError};
 use crate::storage::partition::{ReadError, StoredRows, scan};
@@ -37,6 +38,12 @@ impl From<ReadError> for RegionError {
 impl From<StoreError> for RegionError {
     fn from(error: StoreError) -> Self {
         Self::Unreadable(error_chain(&error))
+    }
+}
+
+impl From<BlockingTaskError> for RegionError {
+    fn from(error: BlockingTaskError) -> Self {
+        Self::Internal(error.to_string())
     }
 }
 

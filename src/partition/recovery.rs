@@ -93,6 +93,7 @@ impl PartitionEngine {
         }
         (self.state, self.digest) = (loaded.state, loaded.digest);
         self.replication.on_state_reloaded(replica.applied);
+        self.services.partitions.watchers.mark_all(self.partition);
         self.publish_state();
         services.partitions.update(partition, |view| {
             view.write_failure = None;
@@ -125,6 +126,7 @@ impl PartitionEngine {
     fn read_digest(&mut self) -> Result<(), LoadError> {
         self.digest = read_digest(self.services.database.store.as_ref(), self.partition)?;
         self.replication.on_digest_reloaded();
+        self.services.partitions.watchers.mark_all(self.partition);
         self.publish_state();
         let partitions = &self.services.partitions;
         partitions.update(self.partition, |view| view.write_failure = None);

@@ -75,6 +75,7 @@ pub(crate) fn commit(last: Dot) -> Commit {
         hlc: Hlc(last.seq),
         deps: VersionVector::new(),
         changes: vec![Change { record, delta }],
+        notifications: Vec::new(),
     }
 }
 
@@ -221,6 +222,8 @@ impl TestNode {
                 heartbeat_interval,
                 compression_level: 1,
                 log_retention_bytes: u64::MAX,
+                consumer_retention_bytes: 1 << 30,
+                feed_retention: Duration::ZERO,
             },
             peers: Arc::new(peers),
             pauses: LinkPauses::default(),
@@ -323,6 +326,7 @@ impl TestNode {
             size_bytes: 0,
             first_removed: VersionVector::new(),
             last_removed: truncated,
+            through: Hlc::ZERO,
         };
         self.change(partition, |builder| builder.truncate_log(truncation));
     }

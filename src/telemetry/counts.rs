@@ -1,8 +1,13 @@
 //! Lock-free counters and histograms for metrics. They start at zero when the node's components are
 //! created.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
+
+use crate::model::ids::{BackupName, SinkName};
 use crate::model::lifecycle::ExpiredKind;
 use crate::model::rows::ConflictOutcome;
 
@@ -33,6 +38,49 @@ pub struct NodeCounters {
     /// Counts of items expired by bucket lifecycle rules, in the order of [`ExpiredKind::ALL`].
     pub lifecycle_expirations: [Counter; ExpiredKind::ALL.len()],
     pub erasures: ErasureCounts,
+    pub backups: ByName<BackupName, BackupCounts>,
+    pub sinks: ByName<SinkName, SinkCounts>,
+}
+
+/// The metrics of several named instances.
+#[derive(Debug)]
+pub struct ByName<N, T>(Mutex<BTreeMap<N, Arc<T>>>);
+
+impl<N, T> Default for ByName<N, T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<N: Ord + Clone, T: Default> ByName<N, T> {
+    /// Returns the metrics of an instance, and registers the instance on first use.
+    pub fn get(&self, name: N) -> Arc<T> {
+        Arc::clone(self.0.lock().entry(name).or_default())
+    }
+
+    pub fn all(&self) -> BTreeMap<N, Arc<T>> {
+        self.0.lock().clone()
+    }
+}
+
+/// The state of a backup. Only the node that writes the backup reports nonzero gauges.
+#[derive(Debug, Default)]
+pub struct BackupCounts {
+    /// Unix time of the newest restorable point.
+    pub restorable_through_ms: AtomicU64,
+    pub size_bytes: AtomicU64,
+    pub missing_chunks: AtomicU64,
+    pub written_bytes: Counter,
+}
+
+/// The state of a sink. Only the nodes that deliver events report nonzero gauges.
+#[derive(Debug, Default)]
+pub struct SinkCounts {
+    pub delivered: Counter,
+    pub failures: Counter,
+    /// Age of the oldest event that was read from the log but not delivered.
+    pub oldest_age_ms: AtomicU64,
+    pub dead_letters: AtomicU64,
 }
 
 /// The progress of erasures, as seen by this node.

@@ -9,6 +9,7 @@ pub mod group_table;
 pub mod identity;
 pub mod link;
 pub mod local_replica;
+pub mod log_watchers;
 pub mod node_table;
 pub mod partition_queue;
 pub mod partition_table;

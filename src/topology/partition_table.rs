@@ -23,6 +23,7 @@ use crate::model::rows::TombstoneTally;
 use crate::model::session::SessionToken;
 use crate::model::vector::VersionVector;
 use crate::topology::group_table::GroupTable;
+use crate::topology::log_watchers::LogWatchers;
 use crate::topology::partition_queue::PartitionQueue;
 
 /// The state of a partition as of its last durable entry.
@@ -134,6 +135,7 @@ pub struct PartitionTable {
     /// Notified when `max_local_timestamp` advances.
     local_timestamp_advanced: Notify,
     subscribers: RwLock<Vec<Subscriber>>,
+    pub watchers: Arc<LogWatchers>,
 }
 
 impl PartitionTable {
@@ -145,6 +147,7 @@ impl PartitionTable {
             max_local_timestamp: AtomicU64::new(0),
             local_timestamp_advanced: Notify::new(),
             subscribers: RwLock::new(Vec::new()),
+            watchers: Arc::default(),
         }
     }
 

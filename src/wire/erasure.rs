@@ -9,18 +9,13 @@
 //! | `erasing:ID:region:REGION` | a region's progress |
 //! | `erased:ID` | the receipt, which replaces all other parts |
 
-use bytes::Bytes;
-
 use crate::model::erasure::{ErasureId, Part};
 use crate::model::ids::Key;
-use crate::wire::codec::{self, DecodeError};
 
 /// Key prefix of the parts of pending erasures.
 pub const PENDING_PREFIX: &str = "erasing:";
 /// Key prefix of receipts.
 pub const RECEIPT_PREFIX: &str = "erased:";
-
-const FORMAT: u8 = 1;
 
 /// Returns the key of the register that stores `part`.
 #[must_use]
@@ -34,17 +29,4 @@ pub fn key_of(id: ErasureId, part: &Part) -> Key {
         Part::Receipt(_) => format!("{RECEIPT_PREFIX}{id}"),
     };
     Key::new(&text).expect("IDs and names are short enough for a key")
-}
-
-#[must_use]
-pub fn encode(id: ErasureId, part: &Part) -> Bytes {
-    codec::encode_versioned(FORMAT, &(id, part)).into()
-}
-
-/// Decodes the output of [`encode`].
-///
-/// # Errors
-/// [`DecodeError`] if the input is malformed.
-pub fn decode(bytes: &[u8]) -> Result<(ErasureId, Part), DecodeError> {
-    codec::decode_versioned("an erasure record", FORMAT, bytes)
 }

@@ -36,5 +36,7 @@ pub mod session;
 pub mod snapshot;
 pub mod values;
 
+pub mod consumer;
+pub mod log_requests;
 #[cfg(test)]
 mod samples_test;

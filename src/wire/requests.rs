@@ -29,6 +29,7 @@ use crate::model::request::{
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::vector::Dot;
 use crate::wire::codec::{self, DecodeError};
+use crate::wire::log_requests::LogRequest;
 
 const REQUEST_FORMAT: u8 = 1;
 const RESPONSE_FORMAT: u8 = 1;
@@ -57,6 +58,10 @@ pub enum PeerRequest {
     Departure(DepartureRequest),
     /// Requests the vote of the receiver's region in a decision among regions.
     Vote { subject: String, proposal: Proposal },
+    /// Reads a partition for a log consumer. Used only within a region.
+    Log(PartitionId, Box<LogRequest>),
+    /// Returns the end of the log of each partition that the node leads.
+    LogEnds,
 }
 
 /// A query that supports a decommission, an eviction or a readmission.
@@ -107,7 +112,12 @@ impl PeerRequest {
             Self::Execute(request) => check_request(request)?,
             Self::Chunks(request) => check_chunks(request)?,
             Self::Vote { subject, proposal } => check_vote(subject, proposal)?,
-            Self::Departure(_) | Self::Status | Self::Digest | Self::ConfirmSettings { .. } => {}
+            Self::Log(..)
+            | Self::LogEnds
+            | Self::Departure(_)
+            | Self::Status
+            | Self::Digest
+            | Self::ConfirmSettings { .. } => {}
         }
         Ok(request)
     }
@@ -203,7 +213,9 @@ fn check_write(write: &WriteRequest) -> Result<(), DecodeError> {
         Operation::DeleteRegister { context } => check_context(context.as_deref()),
         Operation::UpdateMap { set, .. } => set.iter().try_for_each(|(_, value)| check_value(value)),
         Operation::Sweep(_) | Operation::Erase { .. } => reject("it contains an internal operation"),
-        Operation::PutObject { version, .. } => check_object(version),
+        Operation::PutObject { version, .. } | Operation::RestoreObject { version, .. } => {
+            check_object(version)
+        }
         Operation::UpdateUpload { set, .. } => set.iter().try_for_each(|(_, part)| check_object(part)),
         Operation::TagObject { tags, .. } if pair_bytes(tags) > limits::OBJECT_TEXT_BYTES_MAX => {
             reject("its tags are too long")

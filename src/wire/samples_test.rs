@@ -94,5 +94,6 @@ pub(super) fn commit() -> Commit {
         hlc: Hlc(0x0102_0304_0506_0708),
         deps: vector(&[("eu", 7)]),
         changes: deltas().into_iter().map(change).collect(),
+        notifications: Vec::new(),
     }
 }

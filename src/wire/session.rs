@@ -32,7 +32,9 @@ pub enum TokenError {
     )]
     Version(u8),
     /// The token was created by another cluster.
-    #[error("is a session token from another cluster (this cluster is {0}): omit it")]
+    #[error(
+        "is a session token from another cluster (this cluster is {0}) or from before a restore: omit it"
+    )]
     OtherCluster(ClusterName),
 }
 
@@ -43,7 +45,7 @@ fn tag(bytes: &[u8]) -> Tag {
 }
 
 /// Encodes and decodes a cluster's session tokens.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub struct TokenCodec {
     cluster: ClusterName,
     cluster_tag: Tag,
@@ -56,6 +58,13 @@ impl TokenCodec {
             cluster,
             cluster_tag: tag(cluster.as_str().as_bytes()),
         }
+    }
+
+    /// Returns the codec of a cluster that was created by the given restore. 0 stands for no restore.
+    #[must_use]
+    pub fn restored(self, restore_id: u64) -> Self {
+        let cluster_tag = (u32::from_be_bytes(self.cluster_tag) ^ restore_id as u32).to_be_bytes();
+        Self { cluster_tag, ..self }
     }
 
     #[must_use]

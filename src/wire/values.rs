@@ -125,6 +125,13 @@ pub fn decode_commit(bytes: &[u8]) -> Result<Commit, DecodeError> {
     if !commit.changes.iter().all(Change::matches_record_type) {
         return error("it has a change that does not match its record type");
     }
+    if commit
+        .notifications
+        .iter()
+        .any(|(index, _)| *index >= commit.changes.len())
+    {
+        return error("it has a notification without a change");
+    }
     Ok(commit)
 }
 

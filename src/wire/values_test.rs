@@ -4,6 +4,7 @@
 use super::*;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{LogIndex, PartitionId};
+use crate::model::partition::Unlogged;
 use crate::model::samples_test::vector;
 use crate::wire::samples_test::commit;
 
@@ -19,6 +20,7 @@ fn partition_state() -> PartitionState {
         log_bytes: 1000,
         losing_versions_written: 2,
         tombstones: crate::model::rows::TombstoneTally { count: 1, bytes: 70 },
+        unlogged: Unlogged::default(),
     }
 }
 

@@ -23,7 +23,20 @@ import urllib.request
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-TUTORIALS = ["README.md", "docs/getting-started.md"]
+# These pages start their own clusters, on addresses from regions.toml.
+RUNBOOKS = ["docs/operations/disaster-recovery.md"]
+TUTORIALS = ["README.md", "docs/getting-started.md", "docs/guides/change-feeds.md", *RUNBOOKS]
+# The metrics of backups, sinks and consumers have samples only if these tables exist.
+DESTINATIONS = """
+[[backup]]
+name = "main"
+region = "us-east"
+target = "{directory}/backup"
+
+[[sink]]
+name = "unused"
+url = "http://sink.invalid/"
+"""
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 # Timeouts allow for an unoptimized binary on a busy machine.
@@ -90,11 +103,11 @@ def poll():
 class Cluster:
     """The regions in regions.toml, configured in `directory` with OS-assigned ports."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, extra_config=""):
         self.directory = directory
         self.addresses = {}
         self.endpoints = []
-        config = (ROOT / "regions.toml").read_text()
+        config = (ROOT / "regions.toml").read_text() + extra_config.format(directory=directory)
         with contextlib.ExitStack() as sockets:
             for protocol, address in re.findall(r'^(http|s3|quic) = "(.*?)"', config, re.M):
                 kind = socket.SOCK_DGRAM if protocol == "quic" else socket.SOCK_STREAM
@@ -122,13 +135,18 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def running_cluster(atoll):
+def configured_cluster(extra_config=""):
+    with tempfile.TemporaryDirectory(prefix="atoll-docs-") as directory:
+        yield Cluster(Path(directory), extra_config)
+
+
+@contextlib.contextmanager
+def running_cluster(atoll, extra_config=""):
     # Retry if Atoll exits, because another process can take a port before Atoll binds it.
     for _attempt in range(3):
-        with tempfile.TemporaryDirectory(prefix="atoll-docs-") as directory:
-            cluster = Cluster(Path(directory))
+        with configured_cluster(extra_config) as cluster:
             log = cluster.directory / "cluster.log"
-            with spawn([atoll, "dev"], directory, log) as process:
+            with spawn([atoll, "dev"], cluster.directory, log) as process:
                 for _ in poll():
                     if process.poll() is not None:
                         break
@@ -211,7 +229,7 @@ def metric_rows(cluster):
 
 
 def reference_pages(atoll):
-    with running_cluster(atoll) as cluster:
+    with running_cluster(atoll, DESTINATIONS) as cluster:
         metrics = metric_rows(cluster)
     return {
         "docs/reference/cli.md": NOTICE + CLI_INTRO + command_help(atoll),
@@ -244,7 +262,7 @@ def check_tutorial(name, atoll):
     blocks = list(re.finditer(r"(?ms)^```sh\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", text))
     if not blocks:
         return "no `sh` blocks found"
-    with running_cluster(atoll) as cluster:
+    with configured_cluster() if name in RUNBOOKS else running_cluster(atoll) as cluster:
         directory = cluster.directory
         shutil.copytree(ROOT / "docs", directory / "docs")
         # The tutorials put target/debug first in PATH.

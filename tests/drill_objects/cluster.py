@@ -40,9 +40,9 @@ class Skipped(Exception):
     """A drill cannot run in this environment."""
 
 
-def until(description, check):
+def until(description, check, seconds=TIMEOUT_SECONDS):
     """Polls `check` until it returns a truthy value, and returns that value."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
+    deadline = time.monotonic() + seconds
     while True:
         try:
             found = check()
@@ -52,7 +52,7 @@ def until(description, check):
         except (OSError, ValueError, http.client.HTTPException, BotoCoreError, ClientError) as error:
             reason = error
         if time.monotonic() > deadline:
-            raise Failed(f"timed out after {TIMEOUT_SECONDS} s waiting until {description}: {reason}")
+            raise Failed(f"timed out after {seconds} s waiting until {description}: {reason}")
         time.sleep(0.1)
 
 
@@ -123,15 +123,18 @@ class Node:
 
 
 class Cluster:
-    def __init__(self, atoll, nodes, directory):
+    def __init__(self, atoll, nodes, directory, regions=REGIONS, first_port=FIRST_PORT):
+        self.name, self.partitions, self.regions = "drill-objects", 16, regions
+        # Additional TOML tables for regions.toml.
+        self.tables = ""
         self.atoll, self.directory = atoll, directory
         self.config, self.certificates = directory / "regions.toml", directory / "certs"
-        numbers = list(itertools.product(REGIONS, range(1, nodes + 1)))
-        ports = free_ports(2 * len(numbers))
+        numbers = list(itertools.product(regions, range(1, nodes + 1)))
+        ports = free_ports(2 * len(numbers), first_port)
         self.nodes = [Node(*number, port, directory) for number, port in zip(numbers, ports[::2])]
         self.relay = None
         self.control = None
-        self.peers = {region: [] for region in REGIONS}
+        self.peers = {region: [] for region in regions}
 
     def nodes_of(self, region):
         return [node for node in self.nodes if node.region == region]
@@ -140,16 +143,19 @@ class Cluster:
         """Runs an atoll command."""
         return command(self.atoll, *arguments)
 
-    def start(self, over_relay):
-        text = 'cluster = "drill-objects"\npartitions = 16\nhttp = { drain_ms = 0 }\n'
+    def write_config(self):
+        text = f'cluster = "{self.name}"\npartitions = {self.partitions}\nhttp = {{ drain_ms = 0 }}\n'
         text += f"objects = {{ garbage_grace_ms = {GARBAGE_GRACE_MS} }}\n"
-        for region in REGIONS:
+        for region in self.regions:
             text += f'\n[[region]]\nid = "{region}"\n'
             for node in self.nodes_of(region):
                 text += f'[[region.node]]\nid = "{node.name}"\nhttp = "127.0.0.1:{node.port}"\nquic = "127.0.0.1:{node.port}"\n'
                 text += f's3 = "127.0.0.1:{node.port + 1}"\n'
-        self.config.write_text(text)
-        self.run("certs", "init", "--cluster", "drill-objects", "--dir", self.certificates)
+        self.config.write_text(text + self.tables)
+
+    def start(self, over_relay):
+        self.write_config()
+        self.run("certs", "init", "--cluster", self.name, "--dir", self.certificates)
         for node in self.nodes:
             self.run("certs", "issue", "--region", node.region, "--node", node.name, "--dir", self.certificates)
         if over_relay:
@@ -242,15 +248,15 @@ class Cluster:
                 print(f"{node.name}: {line}", file=sys.stderr)
 
 
-def free_ports(count):
+def free_ports(count, first_port):
     """Returns `count` consecutive free ports."""
-    for first in range(FIRST_PORT, LAST_PORT - count, count):
+    for first in range(first_port, LAST_PORT - count, count):
         ports = range(first, first + count)
         with contextlib.ExitStack() as held, contextlib.suppress(OSError):
             for port, kind in itertools.product(ports, (socket.SOCK_STREAM, socket.SOCK_DGRAM)):
                 held.enter_context(socket.socket(type=kind)).bind(("127.0.0.1", port))
             return ports
-    raise Failed(f"cannot find {count} consecutive free ports between {FIRST_PORT} and {LAST_PORT}")
+    raise Failed(f"cannot find {count} consecutive free ports between {first_port} and {LAST_PORT}")
 
 
 @contextlib.contextmanager

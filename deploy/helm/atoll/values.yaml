@@ -51,8 +51,15 @@ https:
 trustedProxies: []
 
 # Additional TOML to append to regions.toml: [replication], [clock], [storage], [http], [health],
-# [auth], [audit] or [objects].
+# [auth], [audit], [objects], [[backup]] or [[sink]].
 options: ""
+
+# Additional volumes and mounts for every node, such as a Secret with the keys and credentials of
+# backups and sinks, or a ReadWriteMany claim for a backup directory.
+extraVolumes: []
+#  - {name: destinations, secret: {secretName: atoll-destinations, defaultMode: 0440}}
+extraVolumeMounts: []
+#  - {name: destinations, mountPath: /run/secrets/destinations, readOnly: true}
 
 storage:
   # Volume size per node. Allow for the data, up to log_retention_bytes (8 GiB) of log for

@@ -15,6 +15,22 @@ regions:
 options: |
   [http]
   max_staleness_ms = 2000
+
+  [[backup]]
+  name = "main"
+  region = "us-east"
+  target = "s3://example-backups/atoll"
+  key_file = "/run/secrets/destinations/backup.key"
+  s3_credentials_file = "/run/secrets/destinations/s3.secret"
+
+  [[sink]]
+  name = "events"
+  url = "https://hooks.example.org/atoll"
+  secret_file = "/run/secrets/destinations/webhook.secret"
+extraVolumes:
+  - {name: destinations, secret: {secretName: atoll-destinations, defaultMode: 0440}}
+extraVolumeMounts:
+  - {name: destinations, mountPath: /run/secrets/destinations, readOnly: true}
 https: {secret: atoll-https, authority: ""}
 trustedProxies: [10.0.1.0/24, "2001:db8::7"]
 storage: {size: 100Gi, className: "on"}

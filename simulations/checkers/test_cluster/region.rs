@@ -207,6 +207,7 @@ pub(super) fn to_write_request(operation: &Operation) -> WriteRequest {
         precondition,
         operation,
         expires_at: None,
+        notifications: Vec::new(),
     }
 }
 

@@ -400,7 +400,10 @@ impl Call {
             let settings = settings.ok_or_else(no_such_bucket)?;
             let requests = writes.iter().cloned().map(|(condition, operation)| {
                 let operation = operation.with_versioning(settings.versioning);
-                WriteRequest::new(bucket.name.clone(), key.clone(), condition, operation)
+                WriteRequest {
+                    notifications: self.notifications(&settings, key, &operation),
+                    ..WriteRequest::new(bucket.name.clone(), key.clone(), condition, operation)
+                }
             });
             let request = bucket.request(Action::Write(Transaction {
                 writes: requests.collect(),

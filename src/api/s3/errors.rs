@@ -49,7 +49,9 @@ impl From<RegionError> for S3Error {
             RegionError::Invalid(detail) => error(S3ErrorCode::InvalidRequest, detail),
             // For S3 requests, the region returns `NotFound` only for buckets.
             RegionError::NotFound(detail) => error(S3ErrorCode::NoSuchBucket, detail),
-            RegionError::Conflict(detail) => error(S3ErrorCode::OperationAborted, detail),
+            RegionError::Conflict(detail) | RegionError::CursorExpired(detail) => {
+                error(S3ErrorCode::OperationAborted, detail)
+            }
             RegionError::Overloaded(detail) => retry_later(S3ErrorCode::SlowDown, detail, 1),
             RegionError::Shed(shedding) => retry_later(
                 S3ErrorCode::SlowDown,
@@ -86,7 +88,7 @@ impl From<Problem> for S3Error {
             Code::InvalidRequest | Code::NotFound => S3ErrorCode::InvalidRequest,
             Code::MethodNotAllowed => S3ErrorCode::MethodNotAllowed,
             Code::RequestTimeout => S3ErrorCode::RequestTimeout,
-            Code::Conflict => S3ErrorCode::OperationAborted,
+            Code::Conflict | Code::CursorExpired => S3ErrorCode::OperationAborted,
             Code::PreconditionFailed => S3ErrorCode::PreconditionFailed,
             Code::TooLarge | Code::UriTooLong | Code::HeadersTooLarge => S3ErrorCode::EntityTooLarge,
             Code::Internal => return internal(),

@@ -40,6 +40,7 @@ pub(crate) mod lifecycle;
 mod listing;
 mod multipart;
 mod multipart_listing;
+mod notifications;
 mod objects;
 mod operations;
 mod permissions;

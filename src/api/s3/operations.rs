@@ -10,6 +10,7 @@ use s3s::{S3, S3ErrorCode, S3Request, S3Response, S3Result};
 use crate::api::s3::call::Call;
 use crate::api::s3::documents::{self, Document};
 use crate::api::s3::errors::error;
+use crate::api::s3::notifications;
 use crate::api::s3::{
     acl, attributes, buckets, completion, copy, listing, multipart, multipart_listing, objects, policy,
     reading, tags,
@@ -58,6 +59,20 @@ impl S3 for Operations {
         request: Req<dto::PutBucketVersioningInput>,
     ) -> Resp<dto::PutBucketVersioningOutput> {
         buckets::set_versioning(&self.0, request.input).await
+    }
+
+    async fn get_bucket_notification_configuration(
+        &self,
+        _: Req<dto::GetBucketNotificationConfigurationInput>,
+    ) -> Resp<dto::GetBucketNotificationConfigurationOutput> {
+        notifications::get(&self.0).await
+    }
+
+    async fn put_bucket_notification_configuration(
+        &self,
+        request: Req<dto::PutBucketNotificationConfigurationInput>,
+    ) -> Resp<dto::PutBucketNotificationConfigurationOutput> {
+        notifications::set(&self.0, request.input.notification_configuration).await
     }
 
     async fn get_bucket_cors(&self, _: Req<dto::GetBucketCorsInput>) -> Resp<dto::GetBucketCorsOutput> {

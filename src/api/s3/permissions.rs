@@ -63,6 +63,8 @@ pub(super) fn permission(operation: &str, has_version_id: bool) -> Permission {
         | "CompleteMultipartUpload" => "PutObject",
         "DeleteObjects" => "DeleteObject",
         "DeleteBucketTagging" => "PutBucketTagging",
+        "GetBucketNotificationConfiguration" => "GetBucketNotification",
+        "PutBucketNotificationConfiguration" => "PutBucketNotification",
         "GetBucketCors" => "GetBucketCORS",
         "PutBucketCors" | "DeleteBucketCors" => "PutBucketCORS",
         "DeleteBucketOwnershipControls" => "PutBucketOwnershipControls",

@@ -44,7 +44,9 @@ struct Lab {
 impl Lab {
     /// Starts a node on which `holder` (a tenant or a namespace, URL-encoded) has [`QUOTA`].
     async fn start(holder: &str) -> Self {
-        let node = AuthServer::start_in(CLUSTER, None, ports_on(&Arc::default())).await;
+        // The history for change feeds has a separate limit, which these small tests do not reach.
+        let cluster = format!("{CLUSTER}\n[replication]\nfeed_retention_ms = 0");
+        let node = AuthServer::start_in(&cluster, None, ports_on(&Arc::default())).await;
         let key = node.key("role=admin&tenant=acme").await;
         let lab = Self { node, key };
         lab.s3("PUT /photos", &[], "").await.expect(200);

@@ -275,6 +275,11 @@ pub(crate) fn claim_connection(extensions: &Extensions, owner: Owner) -> Result<
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CountedResponse;
 
+/// Response extension for a body that can be idle indefinitely. The client's minimum read rate
+/// applies only while the socket's buffer is full.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OpenEndedResponse;
+
 /// A stream that is ready for HTTP, after any TLS handshake.
 struct AcceptedStream {
     stream: HttpStream,
@@ -338,6 +343,7 @@ where
             let is_large = length > limits::CONNECTION_FREE_BYTES as u64;
             let is_uncounted = is_large && response.extensions().get::<CountedResponse>().is_none();
             progress.set_uncounted_bytes(if is_uncounted { length as usize } else { 0 });
+            progress.set_open_ended(response.extensions().get::<OpenEndedResponse>().is_some());
             Ok::<_, Infallible>(response.map(|body| progress.start_response(body)))
         }
     });

@@ -59,12 +59,18 @@ pub(super) struct Progress {
     is_dispatched: AtomicBool,
     /// Whether the last write to the socket would have blocked.
     is_blocked: AtomicBool,
+    /// Whether the current response is an [`OpenEndedResponse`](super::OpenEndedResponse).
+    is_open_ended: AtomicBool,
     /// Size of the current response if it is large and not tracked by admission control, and zero
     /// otherwise.
     uncounted_bytes: AtomicUsize,
 }
 
 impl Progress {
+    pub(super) fn set_open_ended(&self, is_open_ended: bool) {
+        self.is_open_ended.store(is_open_ended, Ordering::Relaxed);
+    }
+
     fn stage(&self) -> Stage {
         Stage::from_bits(self.changes.load(Ordering::Relaxed))
     }
@@ -236,7 +242,10 @@ impl ConnectionTimeout {
             written_bytes,
             since: now,
         };
-        if changes != self.changes {
+        let is_waiting_for_events = progress.stage() == Stage::Writing
+            && progress.is_open_ended.load(Ordering::Relaxed)
+            && !progress.is_blocked.load(Ordering::Relaxed);
+        if changes != self.changes || is_waiting_for_events {
             *self = reset;
             return false;
         }

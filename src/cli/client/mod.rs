@@ -10,6 +10,7 @@ mod data;
 mod departures;
 mod erasures;
 mod error;
+pub(crate) mod feed;
 pub(crate) mod options;
 mod outgoing;
 mod path;
@@ -39,7 +40,7 @@ pub(crate) use error::ClientError;
 use error::root_reason;
 use options::{Consistency, RequestOptions};
 use outgoing::Outgoing;
-pub(crate) use path::RequestPath;
+pub(crate) use path::{DotSegment, RequestPath};
 use problem::Problem;
 
 /// A client for one node. Cheap to clone; clones share connections.
@@ -64,6 +65,14 @@ pub(crate) struct Request {
 }
 
 impl Request {
+    /// Overrides the time for which the client waits for the response.
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
+        Self {
+            timeout: Some(timeout),
+            ..self
+        }
+    }
+
     pub(crate) fn new(method: Method, path: RequestPath) -> Self {
         Self {
             method,
@@ -179,18 +188,11 @@ impl Client {
         request: Request,
         operation: DescribeOperation<'_>,
     ) -> Result<BufferedResponse, ClientError> {
-        let url = format!("{}{}", self.base, request.path);
-        let parsed = url.parse::<Uri>();
-        let parsed = parsed.map_err(|error| ClientError::Setup(format!("{url}: {error}")))?;
-        let (transferred, timeout) = (request.transferred, request.timeout.unwrap_or(self.timeout));
-        let mut http_request = hyper::Request::new(Outgoing {
-            remaining: request.body,
-            transferred: transferred.clone(),
-        });
-        *http_request.method_mut() = request.method;
-        *http_request.uri_mut() = parsed;
-        *http_request.headers_mut() = self.headers.clone();
-        http_request.headers_mut().extend(request.headers);
+        let (transferred, timeout) = (
+            request.transferred.clone(),
+            request.timeout.unwrap_or(self.timeout),
+        );
+        let http_request = self.http_request(request)?;
         let round_trip = async {
             let result = self.http.request(http_request).await;
             let response = result.map_err(|error| self.transport_error(&error, operation))?;
@@ -288,6 +290,22 @@ impl Client {
             buffer.extend_from_slice(&chunk);
         }
         Ok(buffer.freeze())
+    }
+
+    fn http_request(&self, request: Request) -> Result<hyper::Request<Outgoing>, ClientError> {
+        let url = format!("{}{}", self.base, request.path);
+        let parsed = url
+            .parse::<Uri>()
+            .map_err(|error| ClientError::Setup(format!("{url}: {error}")))?;
+        let mut http_request = hyper::Request::new(Outgoing {
+            remaining: request.body,
+            transferred: request.transferred,
+        });
+        *http_request.method_mut() = request.method;
+        *http_request.uri_mut() = parsed;
+        *http_request.headers_mut() = self.headers.clone();
+        http_request.headers_mut().extend(request.headers);
+        Ok(http_request)
     }
 
     fn invalid_response(&self, detail: String, operation: DescribeOperation<'_>) -> ClientError {

@@ -116,6 +116,21 @@ label_type!(
     Tenant,
     "tenant"
 );
+label_type!(
+    /// Name of a `[[backup]]` in `regions.toml`.
+    BackupName,
+    "backup"
+);
+label_type!(
+    /// Name of a `[[sink]]` in `regions.toml`.
+    SinkName,
+    "sink"
+);
+label_type!(
+    /// Name of a durable consumer of a change feed, unique within its namespace.
+    ConsumerName,
+    "consumer"
+);
 
 #[cfg(test)]
 mod tests {

@@ -42,16 +42,19 @@ permissions! {
     "s3:" Reader: GetBucketPublicAccessBlock;
     "s3:" Admin: PutBucketPublicAccessBlock;
     "atoll:" Admin: DropNamespace;
+    "atoll:" Writer: ManageConsumer;
+    "s3:" Reader: GetBucketNotification;
+    "s3:" Admin: PutBucketNotification;
 }
 
 /// S3 actions that Atoll does not implement. They are accepted because policies written for AWS may
 /// contain them.
 const UNSUPPORTED_S3_ACTIONS: &str = "BypassGovernanceRetention GetAccelerateConfiguration GetAnalyticsConfiguration GetBucketLogging \
-    GetBucketNotification GetBucketObjectLockConfiguration GetBucketRequestPayment GetBucketWebsite \
+    GetBucketObjectLockConfiguration GetBucketRequestPayment GetBucketWebsite \
     GetEncryptionConfiguration GetIntelligentTieringConfiguration GetInventoryConfiguration GetMetricsConfiguration \
     GetObjectLegalHold GetObjectRetention GetObjectTorrent GetObjectVersionForReplication GetObjectVersionTorrent \
     GetReplicationConfiguration ObjectOwnerOverrideToBucketOwner PutAccelerateConfiguration PutAnalyticsConfiguration \
-    PutBucketLogging PutBucketNotification PutBucketObjectLockConfiguration PutBucketRequestPayment \
+    PutBucketLogging PutBucketObjectLockConfiguration PutBucketRequestPayment \
     PutBucketWebsite DeleteBucketWebsite PutEncryptionConfiguration PutIntelligentTieringConfiguration PutInventoryConfiguration \
     PutMetricsConfiguration PutObjectLegalHold PutObjectRetention PutReplicationConfiguration ReplicateDelete ReplicateObject \
     ReplicateTags RestoreObject";

@@ -149,6 +149,9 @@ impl RegionList {
         successor: RegionId,
     ) -> Result<Self, RegionListError> {
         self.require_other_active(region)?;
+        if successor == region {
+            return Err(RegionListError::OwnSuccessor(region));
+        }
         let departure = Departure {
             successor,
             is_sealed: false,

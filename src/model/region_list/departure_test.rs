@@ -14,7 +14,7 @@ fn id(name: &str) -> RegionId {
 fn nodes(region: &str) -> Vec<NodeAddress> {
     vec![NodeAddress {
         node: format!("{region}-1").parse().unwrap(),
-        address: "host:1".to_owned(),
+        address: format!("{region}:1"),
     }]
 }
 
@@ -79,6 +79,14 @@ fn changes_beyond_the_final_sequence_numbers_stay_abandoned_after_readmission() 
         let found = [removed(), readmitted()].map(|list| list.is_abandoned(PARTITION, &change));
         assert_eq!(found, [while_removed, after_readmission], "{change}");
     }
+}
+
+#[test]
+fn new_region_cannot_use_the_address_of_a_member() {
+    let mut copied = nodes("eu");
+    copied[0].address = "us:1".to_owned();
+    let error = removed().readmit(id("eu"), copied).unwrap_err().to_string();
+    assert!(error.contains("already the address of node us-1"), "{error}");
 }
 
 #[test]

@@ -24,6 +24,7 @@ fn commit(origin: &str, first_seq: Seq, changes: usize, deps: &[(&str, Seq)]) ->
         hlc: Hlc(first_seq),
         deps: vector(deps),
         changes: vec![change; changes],
+        notifications: Vec::new(),
     }
     .into()
 }

@@ -1,11 +1,18 @@
 //! Log retention (design rule 9). Entries are truncated once every peer's watermark covers them. If
 //! the log exceeds its size limit, the oldest entries are truncated regardless. Peers that still
 //! need them must then resync, but the disk does not fill up.
+//!
+//! Log consumers hold entries for longer, under a lower size limit (decision 0073).
+
+use std::collections::VecDeque;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::hlc::Hlc;
 use crate::model::ids::{LogIndex, PartitionCount, PartitionId, Seq};
 use crate::model::mutation::{self, Mutation};
+use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
 
 /// Truncations of at least this size are never deferred.
@@ -33,6 +40,7 @@ pub struct LogEntryMeta {
     pub index: LogIndex,
     pub first_seq: Seq,
     pub last: Dot,
+    pub last_hlc: Hlc,
     pub size_bytes: u64,
 }
 
@@ -49,6 +57,80 @@ pub struct LogTruncation {
     pub first_removed: VersionVector,
     /// Last removed change of each replica.
     pub last_removed: VersionVector,
+    /// The highest timestamp of a removed change.
+    pub through: Hlc,
+}
+
+/// Retains log entries for consumers, unless that would exceed a size limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Hold {
+    /// The first entry to retain.
+    from: LogIndex,
+    /// Bytes that may be truncated despite the hold.
+    excess_bytes: u64,
+}
+
+impl Hold {
+    /// Creates a hold on a log of `log_bytes`. All `count` logs of the node have `total_bytes` and
+    /// share `limit_bytes`. A log within an equal share of the limit is never truncated, so a busy
+    /// partition does not cost a quiet partition its history.
+    #[must_use]
+    pub fn new(
+        from: LogIndex,
+        (log_bytes, total_bytes): (u64, u64),
+        limit_bytes: u64,
+        count: PartitionCount,
+    ) -> Self {
+        let over_share = log_bytes.saturating_sub(limit_bytes / u64::from(count.get()));
+        let excess_bytes = excess_bytes(log_bytes, total_bytes, limit_bytes).min(over_share);
+        Self { from, excess_bytes }
+    }
+
+    /// Returns whether the hold retains all of a log that starts at `first_index`.
+    #[must_use]
+    pub fn retains_all(&self, first_index: LogIndex) -> bool {
+        self.from <= first_index && self.excess_bytes == 0
+    }
+}
+
+/// Returns how many bytes to truncate from one log when all logs together exceed their size limit.
+/// Each log contributes in proportion to its size.
+#[must_use]
+pub fn excess_bytes(log_bytes: u64, total_bytes: u64, limit_bytes: u64) -> u64 {
+    /// Leaves room, so that the logs do not reach the limit again immediately.
+    const TRUNCATE_TO_PERCENT: u128 = 90;
+    if total_bytes <= limit_bytes {
+        return 0;
+    }
+    let excess = u128::from(total_bytes) - u128::from(limit_bytes) * TRUNCATE_TO_PERCENT / 100;
+    u64::try_from(excess * u128::from(log_bytes) / u128::from(total_bytes)).unwrap_or(u64::MAX)
+}
+
+/// Samples of the last index of every log, which give the age of an entry on this node. A commit's
+/// timestamp cannot serve that purpose, because the commit may arrive long after it was written.
+#[derive(Debug, Clone, Default)]
+pub struct LogAges(VecDeque<(Tick, Vec<LogIndex>)>);
+
+impl LogAges {
+    /// Adds a sample, and thins out the older samples so that their number grows logarithmically.
+    pub fn record(&mut self, now: Tick, last_indexes: Vec<LogIndex>) {
+        /// The interval between two samples stays below this fraction of their age.
+        const RESOLUTION: u64 = 8;
+        self.0.push_back((now, last_indexes));
+        for middle in (1..self.0.len() - 1).rev() {
+            let (older, newer) = (self.0[middle - 1].0, self.0[middle + 1].0);
+            if newer.millis_since(older) * RESOLUTION < now.millis_since(newer) {
+                self.0.remove(middle);
+            }
+        }
+    }
+
+    /// Returns the first entry of a partition's log that may be younger than `age`.
+    #[must_use]
+    pub fn first_younger_than(&self, partition: PartitionId, now: Tick, age: Duration) -> LogIndex {
+        let sample = self.0.iter().rev().find(|(at, _)| now.duration_since(*at) >= age);
+        sample.map_or(LogIndex(0), |(_, last)| last[usize::from(partition.0)].next())
+    }
 }
 
 /// Scans log entries, oldest first, to find the prefix that can be truncated.
@@ -57,6 +139,7 @@ pub struct TruncationPlanner {
     covered: VersionVector,
     /// Bytes that must be removed even if a peer still needs them.
     excess_bytes: u64,
+    holds: Vec<Hold>,
     truncation: LogTruncation,
 }
 
@@ -81,24 +164,38 @@ impl TruncationPlanner {
         Self {
             covered,
             excess_bytes,
+            holds: Vec::new(),
             truncation: LogTruncation {
                 from: first_index,
                 first_index,
                 size_bytes: 0,
                 first_removed: VersionVector::new(),
                 last_removed: VersionVector::new(),
+                through: Hlc::ZERO,
             },
         }
+    }
+
+    /// Also retains the entries in `holds`.
+    #[must_use]
+    pub fn with_holds(self, holds: Vec<Hold>) -> Self {
+        Self { holds, ..self }
     }
 
     /// Adds the next entry to the truncation. Returns `false` if this entry, and therefore all
     /// later entries, must be retained.
     pub fn consider(&mut self, entry: &LogEntryMeta) -> bool {
         // Entries that a peer still needs are removed only until the log is within its limit.
-        if !self.covered.covers(&entry.last) && self.truncation.size_bytes >= self.excess_bytes {
+        let removed = self.truncation.size_bytes;
+        let is_held = self
+            .holds
+            .iter()
+            .any(|hold| entry.index >= hold.from && removed >= hold.excess_bytes);
+        if (is_held || !self.covered.covers(&entry.last)) && removed >= self.excess_bytes {
             return false;
         }
         self.truncation.first_index = entry.index.next();
+        self.truncation.through = self.truncation.through.max(entry.last_hlc);
         self.truncation.size_bytes += entry.size_bytes;
         if self.truncation.last_removed.get(&entry.last.replica) == 0 {
             self.truncation
@@ -122,6 +219,40 @@ mod tests {
     use super::*;
     use crate::model::samples_test::dot;
 
+    #[test]
+    fn log_ages_never_overestimate_and_need_few_samples() {
+        let (mut ages, at) = (LogAges::default(), |second: u64| {
+            Tick::from_micros(second * 1_000_000)
+        });
+        for second in 0..=10_000 {
+            ages.record(at(second), vec![LogIndex(second)]);
+        }
+        assert!(ages.0.len() < 150);
+        for age in [0, 5, 60, 3600] {
+            let first = ages.first_younger_than(PartitionId(0), at(10_000), Duration::from_secs(age));
+            assert!(
+                (age..=age + age / 8).contains(&(10_001 - first.0)),
+                "{age}: {first}"
+            );
+        }
+    }
+
+    #[test]
+    fn size_limit_of_a_hold_spares_quiet_partitions() {
+        let hold = |log_bytes| {
+            Hold::new(
+                LogIndex(1),
+                (log_bytes, 2000),
+                1000,
+                PartitionCount::new(4).unwrap(),
+            )
+        };
+        assert_eq!(
+            [250, 300, 1000].map(|bytes| hold(bytes).excess_bytes),
+            [0, 50, 550]
+        );
+    }
+
     fn vector(dots: &[Dot]) -> VersionVector {
         dots.iter().copied().collect()
     }
@@ -135,6 +266,7 @@ mod tests {
                 first_seq: last.seq,
                 last,
                 size_bytes: 10,
+                last_hlc: Hlc::ZERO,
             })
             .collect()
     }

@@ -10,6 +10,7 @@ use crate::model::hlc::WallTime;
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
+use crate::model::notification::Notification;
 use crate::model::policy::Permission;
 use crate::model::record::{RecordId, RowId, Version};
 use crate::model::rows::Operation;
@@ -72,6 +73,8 @@ pub struct WriteRequest {
     /// Expiration time of the counter, flag, members or fields that the operation writes. A
     /// register's expiration time is part of its content.
     pub expires_at: Option<WallTime>,
+    /// The S3 events to deliver if the write changes an object.
+    pub notifications: Vec<Notification>,
 }
 
 impl WriteRequest {
@@ -85,6 +88,7 @@ impl WriteRequest {
             precondition,
             operation,
             expires_at: None,
+            notifications: Vec::new(),
         }
     }
 
@@ -127,7 +131,9 @@ impl WriteRequest {
             | Operation::Drop(_)
             | Operation::Sweep(_)
             | Operation::Erase { .. } => Permission::DeleteRecord,
-            Operation::PutObject { .. } | Operation::UpdateUpload { .. } => Permission::PutObject,
+            Operation::PutObject { .. }
+            | Operation::RestoreObject { .. }
+            | Operation::UpdateUpload { .. } => Permission::PutObject,
             Operation::RemoveObjectVersion { .. } | Operation::ExpireVersion { .. } => {
                 Permission::DeleteObjectVersion
             }
@@ -159,7 +165,8 @@ impl WriteRequest {
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let name = self.namespace.as_str().len() + self.key.as_str().len() + 64;
-        self.operation.size_bytes() + name * self.operation.changes_max()
+        let notifications: usize = self.notifications.iter().map(Notification::size_bytes).sum();
+        self.operation.size_bytes() + name * self.operation.changes_max() + notifications
     }
 }
 

@@ -256,6 +256,7 @@ fn request(world: &World, action: &Action, value: &str) -> WriteRequest {
         precondition: Precondition::None,
         operation,
         expires_at: None,
+        notifications: Vec::new(),
     }
 }
 

@@ -65,7 +65,8 @@ struct Folded {
 /// Replaces several contributions of one region with a single contribution of the same value.
 ///
 /// All additions involved must be stable. A concurrent reset or expiration then covers every one of
-/// the contributions completely, so it commutes with the fold.
+/// the contributions completely, so it commutes with the fold. A region whose disk is rolled back
+/// can violate this condition (decision 0072).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CounterFold {
     /// The first additions of the contributions to remove.

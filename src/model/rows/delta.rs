@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::model::change::{ConflictPolicy, Content, DOT_BYTES, Replaces};
-use crate::model::hlc::WallTime;
+use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::object::{ObjectValue, ObjectVersion};
 use crate::model::record::RecordType;
@@ -93,6 +93,12 @@ pub enum Delta {
     FlagPutUntil { enabled: bool, expires_at: WallTime },
     /// Combines the additions of a region's retired incarnations. Leaves the value unchanged.
     CounterFold(Box<CounterFold>),
+    /// Like [`Self::ObjectPut`], but the version keeps the timestamp that it had in a backup.
+    ObjectRestore {
+        part: SubKey,
+        hlc: Hlc,
+        value: ObjectValue,
+    },
 }
 
 impl Delta {
@@ -109,7 +115,9 @@ impl Delta {
             }
             Self::FieldPut { .. } | Self::FieldPutUntil { .. } | Self::FieldRemove { .. } => RecordType::Map,
             Self::FlagPut { .. } | Self::FlagPutUntil { .. } | Self::FlagRemove => RecordType::Flag,
-            Self::ObjectPut { .. } | Self::ObjectRemove { .. } => RecordType::Object,
+            Self::ObjectPut { .. } | Self::ObjectRestore { .. } | Self::ObjectRemove { .. } => {
+                RecordType::Object
+            }
             Self::UploadPut { .. } | Self::UploadRemove { .. } => RecordType::Upload,
             Self::Purge(purge) => purge.record_type,
             Self::Drop(collection) => collection.record_type(),
@@ -127,6 +135,7 @@ impl Delta {
             | Self::FieldPut { field: part, .. }
             | Self::FieldRemove { field: part }
             | Self::ObjectPut { part, .. }
+            | Self::ObjectRestore { part, .. }
             | Self::ObjectRemove { part }
             | Self::UploadPut { part, .. }
             | Self::UploadRemove { part } => Some(part),
@@ -201,7 +210,7 @@ impl Delta {
                 ..
             } => 24 + expiration.others.len() * 48,
             Self::FieldPut { value, .. } | Self::FieldPutUntil { value, .. } => value.len(),
-            Self::ObjectPut { value, .. } => value.size_bytes(),
+            Self::ObjectPut { value, .. } | Self::ObjectRestore { value, .. } => value.size_bytes(),
             Self::UploadPut { value, .. } => value.size_bytes(),
             Self::Purge(purge) => (purge.expired.len() + purge.stable.len()) * DOT_BYTES,
             Self::CounterFold(fold) => (fold.sources.len() + 2) * DOT_BYTES,

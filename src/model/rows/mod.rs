@@ -293,6 +293,7 @@ pub fn merge(
             row.rules_mut().purge(purge);
             Vec::new()
         }),
+        &Delta::ObjectRestore { hlc, .. } => row.rules_mut().merge(delta, &ChangeMeta { hlc, ..*change }),
         _ => row.rules_mut().merge(delta, change),
     };
     let losing_versions = losing_versions.ok_or(TypeMismatch(record_type))?;

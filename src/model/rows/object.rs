@@ -56,7 +56,7 @@ pub(super) fn resolve_null_version(part: Option<&SubKey>, row: &mut Row) -> Opti
 impl FieldValue for ObjectValue {
     fn from_delta(delta: &Delta) -> Option<Option<&Self>> {
         match delta {
-            Delta::ObjectPut { value, .. } => Some(Some(value)),
+            Delta::ObjectPut { value, .. } | Delta::ObjectRestore { value, .. } => Some(Some(value)),
             Delta::ObjectRemove { .. } => Some(None),
             _ => None,
         }

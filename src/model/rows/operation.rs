@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::bucket::Versioning;
 use crate::model::change::{Content, DOT_BYTES};
+use crate::model::hlc::Hlc;
 use crate::model::ids::SubKey;
 use crate::model::object::{ObjectVersion, null_version, pair_bytes};
-use crate::model::record::{RecordType, Version};
+use crate::model::record::{RecordType, RowId, Version};
 use crate::model::rows::{Collection, Purge};
 use crate::model::vector::VersionVector;
 
@@ -124,9 +125,41 @@ pub enum Operation {
         /// Covers the changes whose values are removed.
         cutoff: VersionVector,
     },
+    /// Writes an object version from a backup, with its original ID and timestamp.
+    RestoreObject {
+        id: SubKey,
+        hlc: Hlc,
+        version: Arc<ObjectVersion>,
+    },
 }
 
 impl Operation {
+    /// Returns the operation that deletes the value of a row.
+    #[must_use]
+    pub fn deleting(id: &RowId) -> Self {
+        let mut remove = Vec::from_iter(id.sub_key.clone());
+        match id.record.record_type {
+            RecordType::Register => Self::DeleteRegister { context: None },
+            RecordType::Counter => Self::ResetCounter,
+            RecordType::Flag => Self::DeleteFlag,
+            RecordType::Set => Self::UpdateSet {
+                add: Vec::new(),
+                remove,
+            },
+            RecordType::Map => Self::UpdateMap {
+                set: Vec::new(),
+                remove,
+            },
+            RecordType::Upload => Self::UpdateUpload {
+                set: Vec::new(),
+                remove,
+            },
+            RecordType::Object => Self::RemoveObjectVersion {
+                id: remove.pop().unwrap_or_else(null_version),
+            },
+        }
+    }
+
     /// Adapts an object write to the bucket's versioning state. In a bucket that has never been
     /// versioned, writing a delete marker becomes removing the object.
     #[must_use]
@@ -156,6 +189,7 @@ impl Operation {
             | Self::RemoveObjectVersion { .. }
             | Self::TagObject { .. }
             | Self::SetObjectAcl { .. }
+            | Self::RestoreObject { .. }
             | Self::ExpireVersion { .. } => RecordType::Object,
             Self::UpdateUpload { .. } => RecordType::Upload,
             Self::Drop(collection) => collection.record_type(),
@@ -193,7 +227,7 @@ impl Operation {
             Self::UpdateMap { set, remove } => set.len() + remove.len(),
             Self::UpdateUpload { set, remove } => set.len() + remove.len(),
             // The version, its tags and its ACL.
-            Self::RemoveObjectVersion { .. } | Self::ExpireVersion { .. } => 3,
+            Self::RemoveObjectVersion { .. } | Self::RestoreObject { .. } | Self::ExpireVersion { .. } => 3,
             _ => 1,
         }
     }
@@ -216,6 +250,7 @@ impl Operation {
                     + sizes(remove)
             }
             Self::PutObject { version, .. } => version.size_bytes() + 64,
+            Self::RestoreObject { id, version, .. } => version.size_bytes() + 3 * id.as_str().len() + 64,
             Self::RemoveObjectVersion { id } | Self::ExpireVersion { id, .. } => 3 * id.as_str().len() + 64,
             Self::TagObject { id, tags, .. } => id.as_str().len() + pair_bytes(tags) + 96,
             Self::SetObjectAcl { id, acl, .. } => id.as_str().len() + acl.len() + 112,

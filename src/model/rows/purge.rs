@@ -51,6 +51,15 @@ impl Purge {
         })
     }
 
+    /// Returns whether the purge names a version of `row` that is not a tombstone.
+    #[must_use]
+    pub fn removes_value_of(&self, row: &Row) -> bool {
+        let tombstones = row.rules().tombstones();
+        row.dots()
+            .iter()
+            .any(|dot| self.names(dot) && !tombstones.contains(dot))
+    }
+
     /// Returns whether the version with this dot is in either list.
     #[must_use]
     pub fn names(&self, dot: &Dot) -> bool {

@@ -4,6 +4,7 @@
 //! A rejected request leaves the commit and the overlay unchanged.
 
 use std::borrow::Cow;
+use std::iter::once;
 use std::sync::Arc;
 
 use crate::model::change::{Change, Commit, Delta};
@@ -49,6 +50,7 @@ impl Preparation {
             hlc,
             deps: vector.without(&origin),
             changes: Vec::new(),
+            notifications: Vec::new(),
         };
         Self {
             commit,
@@ -95,8 +97,12 @@ impl Preparation {
         let changes = self.commit.changes.len();
         let mut results = Vec::with_capacity(writes.len());
         for (position, write) in writes.iter().enumerate() {
+            let first = self.commit.changes.len();
             match self.execute(workspace, write)? {
-                Ok(applied) => results.push(applied),
+                Ok(applied) => {
+                    self.add_notifications(first, write);
+                    results.push(applied);
+                }
                 Err(rejection) => {
                     self.roll_back(workspace, changes);
                     return Ok(Ok(Err(BatchRejection { position, rejection })));
@@ -117,6 +123,20 @@ impl Preparation {
         Ok(Ok(Ok(results)))
     }
 
+    /// Attaches the notifications of a write to its first change, unless the write was a no-op.
+    fn add_notifications(&mut self, first: usize, write: &WriteRequest) {
+        let Some(Change { delta, .. }) = self.commit.changes.get(first) else {
+            return;
+        };
+        // An expiration has candidates for both of its possible outcomes.
+        let is_marker = matches!(delta, Delta::ObjectPut { value: ObjectValue::Version(version), .. } if version.is_delete_marker);
+        for notification in &write.notifications {
+            if notification.event.creates_delete_marker() == is_marker {
+                self.commit.notifications.push((first, notification.clone()));
+            }
+        }
+    }
+
     /// Makes the next call of [`Self::execute_all`] measure how much its writes change storage
     /// usage.
     pub fn measure_growth(&mut self) {
@@ -134,6 +154,7 @@ impl Preparation {
         if !mutation::is_on(Mutation::KeepRejectedBatch) {
             workspace.roll_back();
             self.commit.changes.truncate(changes);
+            self.commit.notifications.retain(|(index, _)| *index < changes);
         }
         workspace.undo = None;
     }
@@ -177,14 +198,12 @@ impl Preparation {
                 keeps_versions,
             } => {
                 let change_context = self.commit.change_meta(self.commit.changes.len());
-                let put = Delta::ObjectPut {
-                    part: match keeps_versions {
-                        true => version_id(change_context.version()),
-                        false => null_version(),
-                    },
-                    value: ObjectValue::Version(Arc::clone(version)),
+                let part = match keeps_versions {
+                    true => version_id(change_context.version()),
+                    false => null_version(),
                 };
-                self.write_parts(workspace, request, std::iter::once(put))
+                let value = ObjectValue::Version(Arc::clone(version));
+                self.write_parts(workspace, request, once(Delta::ObjectPut { part, value }))
             }
             Operation::RemoveObjectVersion { id } => self.remove_version(workspace, request, id, None),
             Operation::TagObject { id, timestamp, tags } => {
@@ -203,6 +222,9 @@ impl Preparation {
                 is_current,
                 keeps_versions,
             } => self.expire_version(workspace, request, (id, *timestamp, *is_current), *keeps_versions),
+            Operation::RestoreObject { id, hlc, version } => {
+                self.restore_version(workspace, request, (id, *hlc), version)
+            }
             Operation::Drop(collection) => self.write_if_stored(workspace, request, Delta::Drop(*collection)),
             Operation::Sweep(purge) => self.write_if_stored(workspace, request, Delta::Purge(purge.clone())),
             Operation::Erase { cutoff, .. } => self.erase(workspace, request, cutoff).map(Ok),
@@ -288,6 +310,26 @@ impl Preparation {
         self.write_parts(workspace, request, put.filter(|_| exists).into_iter())
     }
 
+    /// Writes a version from a backup, and removes any later tags and ACL of that version.
+    fn restore_version<S: RowSource>(
+        &mut self,
+        workspace: &mut Workspace<'_, S>,
+        request: &WriteRequest,
+        (id, hlc): (&SubKey, Hlc),
+        version: &Arc<ObjectVersion>,
+    ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
+        let (part, value) = (id.clone(), ObjectValue::Version(Arc::clone(version)));
+        // Last-writer-wins converges only if a write outranks the versions that it replaces, and if
+        // later writes outrank it.
+        let needs_new_timestamp = *id == null_version()
+            && (hlc >= self.commit.hlc || workspace.row(&request.record().sub_row(id.clone()))?.is_some());
+        let put = match needs_new_timestamp {
+            true => Delta::ObjectPut { part, value },
+            false => Delta::ObjectRestore { part, hlc, value },
+        };
+        self.write_parts(workspace, request, once(put).chain(attribute_removals(id)))
+    }
+
     /// Removes a version. `expired` is the version's timestamp if a lifecycle rule removes it.
     fn remove_version<S: RowSource>(
         &mut self,
@@ -308,9 +350,8 @@ impl Preparation {
         } else {
             Delta::ObjectRemove { part }
         };
-        let attributes = [tags_sub_key(id), acl_sub_key(id)].into_iter().flatten();
-        let attributes = attributes.map(|part| Delta::ObjectRemove { part });
-        let mut removed = self.write_parts(workspace, request, std::iter::once(removal).chain(attributes))?;
+        let mut removed =
+            self.write_parts(workspace, request, once(removal).chain(attribute_removals(id)))?;
         if let Ok(applied) = &mut removed
             && version.is_some_and(|version| version.is_delete_marker)
         {
@@ -498,4 +539,10 @@ fn visible_version<S: RowSource>(
 ) -> Result<Option<ObjectSummary>, ApplyError<S::Error>> {
     let row = workspace.row(&request.record().sub_row(id.clone()))?;
     Ok(row.and_then(|row| ObjectSummary::from_row(id, row)))
+}
+
+/// Returns the deltas that remove the tags and the ACL of an object version.
+fn attribute_removals(id: &SubKey) -> impl Iterator<Item = Delta> + use<> {
+    let parts = [tags_sub_key(id), acl_sub_key(id)].into_iter().flatten();
+    parts.map(|part| Delta::ObjectRemove { part })
 }

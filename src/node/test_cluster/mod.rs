@@ -17,6 +17,7 @@
 //! the black-box tests and the simulation.
 
 mod disk;
+pub(crate) mod feeds;
 mod lifecycle_test;
 mod node;
 pub(crate) mod objects;
@@ -31,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use serde_json::json;
 
 use crate::config::ClusterConfig;
 use crate::model::hlc::WallTime;
@@ -376,4 +378,18 @@ impl Index<usize> for TestCluster {
 
 fn node_id(name: &str) -> NodeId {
     name.parse().unwrap()
+}
+
+/// Writes a record of every type under `key` in the namespace `shop`.
+pub(crate) async fn write_all_types(node: &ClusterNode, key: &str, value: &str) {
+    for (method, kind, body) in [
+        ("PUT", "registers", value.to_owned()),
+        ("POST", "counters", json!({"add": 5}).to_string()),
+        ("PUT", "flags", json!({"enabled": true}).to_string()),
+        ("POST", "sets", json!({"add": [value]}).to_string()),
+        ("POST", "maps", json!({"set": {"field": value}}).to_string()),
+    ] {
+        let target = format!("{method} /v1/data/shop/{kind}/{key}");
+        assert!(node.api(&target, &[], &body).await.status.is_success());
+    }
 }

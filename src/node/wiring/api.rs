@@ -10,6 +10,7 @@ use crate::catalog::key_usage::RateLimiter;
 use crate::config::ClusterConfig;
 use crate::erasure::Erasures;
 use crate::model::limits;
+use crate::node::wiring::consumers::LogConsumers;
 use crate::node::wiring::coordinator::Coordinator;
 use crate::node::wiring::handles::Handles;
 use crate::objects::{MissingObjects, Objects};
@@ -20,7 +21,7 @@ pub(crate) fn build(
     node: &Handles,
     coordinator: &Coordinator,
     objects: Objects,
-    erasures: Arc<Erasures>,
+    (erasures, consumers): (Arc<Erasures>, &LogConsumers),
     observer: Arc<dyn RequestObserver>,
     render_metrics: RenderMetrics,
 ) -> ApiService {
@@ -32,6 +33,7 @@ pub(crate) fn build(
         s3_domain: config.objects.domain.clone(),
         s3_global_names: config.objects.global_names,
         s3_acls: config.objects.acls,
+        sinks: config.sinks.clone(),
     });
     let security = Arc::new(Security {
         access: Arc::clone(&node.access),
@@ -52,6 +54,8 @@ pub(crate) fn build(
         executor: Arc::clone(&coordinator.executor),
         access_keys: Arc::clone(&coordinator.access_keys),
         settings_store: Arc::clone(&coordinator.executor.settings.settings_store),
+        security: Arc::clone(&security),
+        feeds: Arc::clone(&consumers.feeds),
     };
     let cluster = ClusterApi {
         identity: node.identity,
@@ -71,6 +75,9 @@ pub(crate) fn build(
         missing_objects: MissingObjects(objects.clone()),
         region_admin: Arc::clone(&coordinator.region_admin),
         erasures,
+        backups: Arc::clone(&consumers.backups),
+        feeds: Arc::clone(&consumers.feeds),
+        sinks: Arc::clone(&consumers.sinks),
         node_admin: Arc::clone(&coordinator.node_admin),
         replication_admin: Arc::clone(&coordinator.replication_admin),
     };

@@ -32,6 +32,7 @@ use crate::coordinator::node_forwarder::NodeForwarder;
 use crate::coordinator::peers::PeerHandler;
 use crate::coordinator::reader::Reader;
 use crate::coordinator::region_admin::RegionAdmin;
+use crate::coordinator::region_log::RegionLog;
 use crate::coordinator::regions::Regions;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::replication_admin::ReplicationAdmin;
@@ -60,6 +61,7 @@ macro_rules! component {
         })
     };
 }
+pub(super) use component;
 
 /// The coordinator's dependencies, other than the node's shared handles.
 pub(crate) struct CoordinatorParts {
@@ -68,6 +70,7 @@ pub(crate) struct CoordinatorParts {
     pub(crate) region_table: Arc<RegionTable>,
     pub(crate) raft: Option<RaftHandles>,
     pub(crate) max_staleness: Duration,
+    pub(crate) max_clock_drift: Duration,
     pub(crate) credentials: CredentialsFn,
     pub(crate) configuration: Arc<dyn Configuration>,
 }
@@ -86,6 +89,7 @@ pub(crate) struct Coordinator {
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
     pub(crate) access_keys: Arc<AccessKeys>,
     pub(crate) iam: Arc<IamRecords>,
+    pub(crate) region_log: Arc<RegionLog>,
     pub(crate) audit_heads: Arc<AuditHeads>,
     pub(crate) departures: Arc<Departures>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
@@ -119,7 +123,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let replicas = component!(Replicas:
         node.{identity, clock, groups, partitions, homes, resync_progress}, read_index, forwarded_writes);
     let sessions = component!(Sessions:
-        node.{identity, clock, hybrid_clock, database, local_replica, peers, partitions},
+        node.{identity, clock, hybrid_clock, database, local_replica, peers, partitions, namespaces},
         router, tokens, replicas);
     let global_quorum = component!(GlobalQuorum:
         node.{identity, peers, groups, partitions, namespaces}, handles, shippers);
@@ -182,9 +186,12 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
     let departures = component!(Departures:
         node.{identity, clock, peers, groups, partitions}, membership, handovers, executor, departure_survey);
+    let max_clock_drift = parts.max_clock_drift;
+    let region_log = component!(RegionLog:
+        node.{identity, clock, database, peers, groups, partitions}, replicas, router, max_clock_drift);
     let peer_handler = component!(PeerHandler:
         node.{identity, access, authorizer, violations},
-        admitter, agreement, confirmations, departure_survey, executor, inspector, local_chunks);
+        admitter, agreement, confirmations, departure_survey, executor, inspector, local_chunks, region_log);
 
     let weak_handler = Arc::downgrade(&peer_handler);
     node.peer_handler.set(weak_handler);
@@ -200,6 +207,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         chunk_replicator,
         access_keys,
         iam,
+        region_log,
         audit_heads,
         departures,
         departure_survey,

@@ -8,6 +8,7 @@ use crate::admission::Admissions;
 use crate::auth::audit::AuditLog;
 use crate::catalog::access::{AccessCatalog, AccessRules};
 use crate::catalog::authorizer::Authorizer;
+use crate::catalog::consumers::ConsumerCatalog;
 use crate::catalog::homes::Homes;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
@@ -61,6 +62,7 @@ pub struct Handles {
     pub access: Arc<AccessCatalog>,
     pub authorizer: Arc<Authorizer>,
     pub quotas: Arc<Quotas>,
+    pub consumers: Arc<ConsumerCatalog>,
     pub homes: Arc<Homes>,
     pub health: Arc<HealthMonitor>,
     pub health_checker: Arc<HealthChecker>,
@@ -178,6 +180,10 @@ impl Handles {
                 groups: Arc::clone(&groups),
                 partitions: Arc::clone(&partitions),
             }),
+            consumers: Arc::new(ConsumerCatalog::new(
+                Arc::clone(&database.store),
+                Arc::clone(&partitions),
+            )),
             quotas: Arc::new(Quotas::new(Arc::clone(&namespaces), identity.partitions)),
             homes: Arc::new(Homes::new(
                 identity,

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use crate::config::{ClusterConfig, StorageOptions};
+use crate::maintenance::holds::Holds;
 use crate::maintenance::watch::{self, LagObserver};
 use crate::maintenance::{
     Comparer, ConflictLogTrimmer, Purger, ReplicaFinder, Retention, Scrubber, Verifier,
@@ -37,6 +40,15 @@ pub(crate) fn start_retention(
         handles: Arc::clone(handles),
         log_retention_bytes: node.replication.log_retention_bytes,
         idempotency_retention: storage.idempotency_retention,
+        holds: Holds {
+            clock: Arc::clone(&node.clock),
+            partitions: Arc::clone(&node.partitions),
+            consumers: Arc::clone(&node.consumers),
+            counters: Arc::clone(&node.counters),
+            count: node.identity.partitions,
+            options: node.replication.clone(),
+            ages: Mutex::default(),
+        },
     };
     retention.start(conflict_log, supervisor);
 }

@@ -1,6 +1,7 @@
 //! Constructs each component from the handles that it uses (decision 0062).
 
 pub(crate) mod api;
+pub(crate) mod consumers;
 pub(crate) mod coordinator;
 pub(crate) mod erasure;
 pub(crate) mod handles;

@@ -99,6 +99,7 @@ pub(crate) fn garbage_collector(
     grace: Duration,
 ) -> GarbageCollector {
     GarbageCollector {
+        consumers: Arc::clone(&node.consumers),
         identity: node.identity,
         grace,
         clock: SteadyClock::new(Arc::clone(&node.clock)),

@@ -178,8 +178,8 @@ impl<'a> EntryBuilder<'a> {
             origin: commit.origin,
             first_seq: commit.first_seq,
         };
-        self.writes
-            .put(Family::LogSeqs, &seq_key.encode(), &encode_log_index(index));
+        let value = encode_log_index(index, &self.workspace.take_resolutions());
+        self.writes.put(Family::LogSeqs, &seq_key.encode(), &value);
         self.entry.commits.push(encoded);
         Ok(())
     }
@@ -391,6 +391,7 @@ impl<'a> EntryBuilder<'a> {
                 self.writes.delete_range(Family::LogSeqs, &range.from, &range.to);
             }
             self.state.first_index = truncation.first_index;
+            self.state.unlogged.through = self.state.unlogged.through.max(truncation.through);
             self.state.log_bytes = self.state.log_bytes.saturating_sub(truncation.size_bytes);
         }
         self.entry.truncation = Some(truncation);
@@ -496,6 +497,9 @@ impl<'a> EntryBuilder<'a> {
     ) -> BuiltEntry {
         let partition = self.rows.partition;
         (self.entry.at, self.entry.digest) = (now, digest.root().short());
+        if !self.entry.repairs.is_empty() {
+            self.state.unlogged.repaired_at = now;
+        }
         let workspace = std::mem::replace(&mut self.workspace, Workspace::new(self.rows));
         let overlay = workspace.into_overlay();
         let resolved = overlay.conflict_outcomes();

@@ -200,6 +200,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
             precondition: Precondition::None,
             operation,
             expires_at: None,
+            notifications: Vec::new(),
         };
         if write.has_entity_tag() {
             write.precondition = condition;
@@ -270,6 +271,7 @@ fn run_step(leader: &mut Node, other: &mut Node, now: &mut u64, step: Step) -> B
                 size_bytes: entries,
                 first_removed: Default::default(),
                 last_removed: leader.state.vector.clone(),
+                through: Hlc::ZERO,
             };
             leader.build(at, |builder| builder.truncate_log(truncation))
         }

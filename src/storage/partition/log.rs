@@ -41,6 +41,7 @@ pub fn marks_from(
             index: LogKey::decode(key)?.index,
             first_seq: header.first_seq,
             last: header.last(),
+            last_hlc: header.hlc.plus(header.changes - 1),
             size_bytes: value.len() as u64,
         };
         Ok(match visit(mark) {

@@ -9,6 +9,7 @@ mod erasure;
 mod joining;
 mod load;
 mod log;
+mod log_tail;
 mod metadata;
 mod outcomes;
 mod purge_index;
@@ -35,6 +36,7 @@ pub use erasure::{
 pub use joining::{IncomingRows, check_join_space, join_rows};
 pub use load::{LoadError, LoadedPartition, load};
 pub use log::{LogEntry, commits_from, marks_from};
+pub use log_tail::{LogTail, NextEntry};
 pub use metadata::{
     is_synced, read_applied, read_checkpoint, read_digest, read_position, read_state, set_all_synced,
     set_synced,

@@ -126,6 +126,7 @@ fn add(key: &str, amount: i64, fingerprint: u8) -> Transaction {
             precondition: Precondition::None,
             operation: Operation::AddCounter { amount },
             expires_at: None,
+            notifications: Vec::new(),
         }],
         idempotency: Some(Idempotency {
             scope: scope(key),

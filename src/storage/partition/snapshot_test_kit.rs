@@ -230,6 +230,7 @@ impl Writer {
                     size_bytes: 1,
                     first_removed: Default::default(),
                     last_removed: Default::default(),
+                    through: Hlc::ZERO,
                 };
                 self.entry(|builder, _| builder.truncate_log(truncation));
             }
@@ -262,6 +263,7 @@ fn transaction(partition: PartitionId, write: &Write) -> Transaction {
             precondition: Precondition::None,
             operation: write.operation.clone(),
             expires_at: None,
+            notifications: Vec::new(),
         }],
         idempotency,
     }

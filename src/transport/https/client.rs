@@ -96,6 +96,11 @@ impl ClientTls {
         Ok(Self { config, name })
     }
 
+    /// Returns the settings for libraries that open their own connections.
+    pub fn into_config(self) -> Arc<ClientConfig> {
+        self.config
+    }
+
     /// Performs the TLS handshake on `stream`.
     #[cfg(test)]
     pub(crate) fn connect(self, stream: TcpStream) -> tokio_rustls::Connect<TcpStream> {

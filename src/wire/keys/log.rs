@@ -1,8 +1,9 @@
 //! Keys of the partition log. Entries are keyed by (partition, index). A secondary index maps
 //! (partition, replica, sequence number) to a log index and is used to find one replica's changes.
 
+use crate::model::feed::Resolution;
 use crate::model::ids::{Incarnation, LogIndex, PartitionId, ReplicaId, Seq};
-use crate::wire::codec::DecodeError;
+use crate::wire::codec::{self, DecodeError};
 use crate::wire::keys::KeyReader;
 use crate::wire::keys::row::KeyRange;
 
@@ -121,21 +122,37 @@ impl LogSeqKey {
     }
 }
 
-/// Encodes the log index stored under a [`LogSeqKey`].
+/// Encodes the value of a [`LogSeqKey`]: the commit's log index, followed by the resolutions of its
+/// changes if there are any.
 #[must_use]
-pub fn encode_log_index(index: LogIndex) -> [u8; 8] {
-    index.0.to_be_bytes()
+pub fn encode_log_index(index: LogIndex, resolutions: &[(Seq, Resolution)]) -> Vec<u8> {
+    let mut bytes = index.0.to_be_bytes().to_vec();
+    if !resolutions.is_empty() {
+        codec::encode_into(&resolutions, &mut bytes);
+    }
+    bytes
 }
 
-/// Decodes the output of [`encode_log_index`].
+/// Decodes the index in the output of [`encode_log_index`].
 ///
 /// # Errors
-/// [`DecodeError`] if the input is not 8 bytes long.
+/// [`DecodeError`] if the input is shorter than 8 bytes.
 pub fn decode_log_index(bytes: &[u8]) -> Result<LogIndex, DecodeError> {
     let bytes = bytes
-        .try_into()
-        .map_err(|_| DecodeError::new("a log index", "it is not eight bytes long"))?;
-    Ok(LogIndex(u64::from_be_bytes(bytes)))
+        .first_chunk()
+        .ok_or_else(|| DecodeError::new("a log index", "it is too short"))?;
+    Ok(LogIndex(u64::from_be_bytes(*bytes)))
+}
+
+/// Decodes the resolutions in the output of [`encode_log_index`].
+///
+/// # Errors
+/// [`DecodeError`] if the input is malformed.
+pub fn decode_resolutions(bytes: &[u8]) -> Result<Vec<(Seq, Resolution)>, DecodeError> {
+    match bytes.get(size_of::<u64>()..) {
+        Some([]) | None => Ok(Vec::new()),
+        Some(rest) => codec::decode("the resolutions of a commit", rest),
+    }
 }
 
 #[cfg(test)]

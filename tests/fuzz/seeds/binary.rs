@@ -14,6 +14,7 @@ use atoll::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId};
 use atoll::model::lineage::Lineage;
 use atoll::model::object::{ChunkId, ObjectValue, null_version};
 use atoll::model::partition::PartitionState;
+use atoll::model::partition::Unlogged;
 use atoll::model::policy::Policy;
 use atoll::model::rate_limit::RateLimit;
 use atoll::model::record::RecordType;
@@ -160,6 +161,7 @@ pub(super) fn stored() -> Vec<Seed> {
         losing_versions_written: 3,
         lineage: Lineage::default(),
         tombstones: atoll::model::rows::TombstoneTally { count: 1, bytes: 70 },
+        unlogged: Unlogged::default(),
     };
     seeds.extend(valid("partition-state", [values::encode_partition_state(&state)]));
     let success = |tag: Option<&str>| IdempotencyRecord {
@@ -190,6 +192,7 @@ pub(super) fn stored() -> Vec<Seed> {
             size_bytes: 4096,
             first_removed: samples::vector(),
             last_removed: samples::vector(),
+            through: Hlc::ZERO,
         }),
         aged: vec![(WallTime::from_micros(1), scope("aged"))],
         resync_step: Some(ResyncStep::Stage {
@@ -347,7 +350,7 @@ pub(super) fn keys() -> Vec<Seed> {
         UsageKey::encode(partition, &"shop".parse().unwrap()),
         meta::paused_link(&"eu-west".parse().unwrap()),
         encode_sum(DigestSum(7)).to_vec(),
-        encode_log_index(LogIndex(900)).to_vec(),
+        encode_log_index(LogIndex(900), &[]),
     ]);
     valid("key", all)
 }

@@ -33,6 +33,7 @@ use atoll::model::rows::ObjectSummary;
 use atoll::model::session::{Consistency, SessionToken};
 use atoll::model::trace::{SpanId, TraceContext, TraceId};
 use atoll::model::usage::Usage;
+use atoll::wire::log_requests::{LogFilter, LogRequest};
 use atoll::wire::requests::{ChunkRequest, DepartureRequest, PeerRequest, encode_response};
 use bytes::Bytes;
 
@@ -47,6 +48,7 @@ fn write(operation: Operation, precondition: Precondition) -> WriteRequest {
         precondition,
         operation,
         expires_at: None,
+        notifications: Vec::new(),
     }
 }
 
@@ -414,6 +416,11 @@ pub(super) fn all() -> Vec<Seed> {
     let others = [
         PeerRequest::Status,
         PeerRequest::Digest,
+        PeerRequest::LogEnds,
+        PeerRequest::Log(
+            PartitionId(3),
+            Box::new(LogRequest::Read(Default::default(), LogFilter::Commits)),
+        ),
         PeerRequest::ConfirmSettings {
             change: full_request().session,
             timeout: Duration::from_secs(1),
@@ -438,10 +445,7 @@ pub(super) fn all() -> Vec<Seed> {
         PeerRequest::Departure(DepartureRequest::Epoch(Epoch(3))),
         PeerRequest::Departure(DepartureRequest::Obstacle("eu".parse().unwrap())),
         PeerRequest::Departure(DepartureRequest::Chunks(Some(chunk))),
-        PeerRequest::Departure(DepartureRequest::Unshipped(
-            atoll::model::ids::PartitionId(3),
-            None,
-        )),
+        PeerRequest::Departure(DepartureRequest::Unshipped(PartitionId(3), None)),
     ]
     .map(|request| request.encode().to_vec());
     let principals = [Principal::Anonymous, Principal::Operator].map(|principal| Request {

@@ -243,6 +243,7 @@ pub(crate) fn commit(deltas: Vec<Delta>) -> Commit {
         hlc: Hlc(0x6b01_7016_d902_aba0),
         deps: vector(),
         changes: deltas.into_iter().map(change).collect(),
+        notifications: Vec::new(),
     }
 }
 

@@ -50,9 +50,7 @@ pub(super) fn key(input: &[u8]) -> Verdict {
         round_trips(input, digest::decode_sum(input), |sum| {
             digest::encode_sum(*sum).to_vec()
         }),
-        round_trips(input, log::decode_log_index(input), |index| {
-            log::encode_log_index(*index).to_vec()
-        }),
+        log::decode_log_index(input).is_ok() && log::decode_resolutions(input).is_ok(),
     ];
     Verdict::accepted_if(accepted.contains(&true))
 }

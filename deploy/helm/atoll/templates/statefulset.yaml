@@ -157,7 +157,13 @@ spec:
             # Mounted without a subpath so that certificate renewals reach the pod.
             - {name: https, mountPath: /run/secrets/https, readOnly: true}
             {{- end }}
+            {{- with $.Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
+        {{- with $.Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         - name: regions
           configMap: {name: {{ printf "%s-regions" $.Release.Name | quote }}}
         {{- with $.Values.https }}

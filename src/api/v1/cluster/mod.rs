@@ -4,8 +4,10 @@
 //! Tenant admins can manage their tenant's access keys and read the tenant's conflict log.
 
 pub(crate) mod audit;
+pub(crate) mod backups;
 pub(crate) mod configuration;
 mod conflicts;
+pub(crate) mod consumers;
 pub(crate) mod departures;
 pub(crate) mod digest;
 pub(crate) mod erasures;
@@ -16,6 +18,7 @@ pub(crate) mod recovery;
 pub(crate) mod regions;
 mod remote_region;
 pub(crate) mod scrub;
+pub(crate) mod sinks;
 mod status;
 pub(crate) mod unshipped;
 pub(crate) mod workers;

@@ -164,7 +164,7 @@ fn describe(delta: &Delta) -> Option<(&'static str, Value)> {
         Delta::FlagPut { enabled } | Delta::FlagPutUntil { enabled, .. } => {
             ("put", json!({"value": enabled}))
         }
-        Delta::ObjectPut { part, value } => match value {
+        Delta::ObjectPut { part, value } | Delta::ObjectRestore { part, value, .. } => match value {
             ObjectValue::Version(version) if !version.is_delete_marker => ("put", object(version)),
             ObjectValue::Tags(tags) => ("update", json!({"part": part, "tags": tags.tags})),
             ObjectValue::Version(_) | ObjectValue::Tombstone { .. } => ("delete", json!({})),

@@ -5,8 +5,10 @@
 //! a module with its endpoints and type-specific logic.
 
 mod batch;
+pub(crate) mod changes;
 mod counters;
 pub(super) mod data_headers;
+mod event_stream;
 mod flags;
 mod idempotency;
 mod json_fields;
@@ -60,7 +62,7 @@ pub(in crate::api) use operation_input::BuildOperation;
 pub(in crate::api) use response::{RenderRead, token_header};
 
 /// All data endpoints, with the most frequently used first.
-pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 7] = [
+pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 8] = [
     registers::ENDPOINTS,
     counters::ENDPOINTS,
     sets::ENDPOINTS,
@@ -68,6 +70,7 @@ pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 7] = [
     flags::ENDPOINTS,
     batch::ENDPOINTS,
     namespaces::ENDPOINTS,
+    changes::ENDPOINTS,
 ];
 
 /// `Cache-Control` value for reads.
@@ -82,7 +85,7 @@ const CACHE_REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache, no-tra
 pub(crate) async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut RequestBody) -> HttpResult {
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let mut response = match http.endpoint.handler {
-        Handler::Namespaces(_, handle) => {
+        Handler::Namespaces(_, handle) | Handler::Feeds(_, handle) => {
             let body = read_body(http, body, &admission).await?;
             let http = &HttpRequest {
                 body: &body,

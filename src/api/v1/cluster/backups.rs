@@ -1,0 +1,403 @@
+//! Endpoints that list backups, and start and follow backup jobs.
+
+use std::collections::BTreeMap;
+
+use axum::http::StatusCode;
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::api::endpoints::Parameter::{Choice, Text};
+use crate::api::endpoints::Verb::{Delete, Get, Post};
+use crate::api::endpoints::{Endpoint, Handler, Parameter, json};
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::{Code, HttpResult, Problem};
+use crate::api::state::ClusterApi;
+use crate::api::v1::data::changes::parse_past_time;
+use crate::api::{path, responses};
+use crate::backup::{
+    BackupError, Job, JobKind, Manifest, Report, RestorePoint, RestoreRequest, RestoreScope, Target,
+};
+use crate::config::{BackupConfig, BackupTarget};
+use crate::ports::clock::{Clock as _, format_wall_time};
+
+const fn flag(name: &'static str, description: &'static str) -> Parameter {
+    Choice(name, description, &["true", "false"])
+}
+
+pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/backups",
+        "Lists the configured backups and the times to which they can be restored.",
+        Handler::Operators("backup.list", |api, http| Box::pin(list(api, http))),
+    )
+    .query(&[flag("names_only", "Does not read the targets")])
+    .responses(200, "The backups", json::<Backups>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/backups/{backup}/create",
+        "Archives all changes so far, without waiting for the schedule.",
+        Handler::Operators("backup.create", |api, http| Box::pin(create(api, http))),
+    )
+    .query(&[flag(
+        "snapshot",
+        "Also takes a new base snapshot of every partition",
+    )])
+    .responses(202, "The job", json::<BackupJob>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/backups/{backup}/prune",
+        "Removes the restore points that are older than the retention period.",
+        Handler::Operators("backup.prune", |api, http| Box::pin(prune(api, http))),
+    )
+    .query(&[flag(
+        "repack",
+        "Rewrites every file that contains any unused object data",
+    )])
+    .responses(202, "The job", json::<BackupJob>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/backups/{backup}/verify",
+        "Reads and checks every file of a backup.",
+        Handler::Operators("backup.verify", |api, http| {
+            Box::pin(submit(api, http, JobKind::Verify))
+        }),
+    )
+    .responses(202, "The job", json::<BackupJob>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/backups/{backup}/restore",
+        "Restores one namespace or bucket, or a whole backup into an empty cluster.",
+        Handler::Operators("backup.restore", |api, http| Box::pin(restore(api, http))),
+    )
+    .query(&[
+        Text(
+            "at",
+            "An RFC 3339 time, or `end` for all archived changes. Defaults to the newest restore point",
+        ),
+        flag("all", "Restores all namespaces, settings and access keys"),
+        Text(
+            "namespace",
+            "The namespace or bucket to restore, as `NAME` or `TENANT/NAME`",
+        ),
+        Text("prefix", "Restores only the keys with this prefix"),
+        Text(
+            "into",
+            "The namespace or bucket to write to. Defaults to `namespace`",
+        ),
+        flag("dry_run", "Reports the differences without changing anything"),
+        flag(
+            "keep_extra",
+            "Keeps the keys that did not exist at the restore point",
+        ),
+        flag(
+            "skip_corrupt",
+            "Skips objects whose data is missing or corrupt in the backup",
+        ),
+        flag("skip_access_keys", "With `all`, does not restore access keys"),
+    ])
+    .responses(202, "The job", json::<BackupJob>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/backup-jobs",
+        "Lists the unfinished backup jobs, and those of the last seven days.",
+        Handler::Operators("backup_job.list", |api, http| Box::pin(jobs(api, http))),
+    )
+    .responses(200, "The jobs", json::<BackupJobs>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/backup-jobs/{job}",
+        "Returns the progress or result of a backup job.",
+        Handler::Operators("backup_job.get", |api, http| Box::pin(job(api, http))),
+    )
+    .responses(200, "The job", json::<BackupJob>()),
+    Endpoint::new(
+        Delete,
+        "/v1/cluster/backup-jobs/{job}",
+        "Cancels a backup job. Its earlier changes remain.",
+        Handler::Operators("backup_job.cancel", |api, http| Box::pin(cancel(api, http))),
+    )
+    .responses(200, "The job", json::<BackupJob>()),
+];
+
+/// The backups in the responding node's `regions.toml`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Backups {
+    /// The backups, in the order of the file.
+    pub(crate) backups: Vec<Backup>,
+}
+
+/// The state of a backup at its target.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Backup {
+    /// Name of the backup.
+    pub(crate) name: String,
+    /// A directory or an `s3://` URL.
+    pub(crate) target: String,
+    /// The region that writes the backup. Null if the backup is read-only.
+    pub(crate) region: Option<String>,
+    /// Whether a key is configured.
+    pub(crate) encrypted: bool,
+    /// The reason why the target could not be read.
+    pub(crate) error: Option<String>,
+    /// Name of the cluster that wrote the backup.
+    pub(crate) cluster: Option<String>,
+    /// Time of the last change to the backup.
+    pub(crate) updated_at: Option<String>,
+    /// Total size of the backup's files.
+    pub(crate) size_bytes: u64,
+    /// The times to which the backup can be restored, oldest first.
+    pub(crate) restorable: Vec<RestorableRange>,
+    /// Number of partitions that must be copied before there are new restore points.
+    pub(crate) pending_partitions: usize,
+    /// Number of chunks of object data that no reachable node had.
+    pub(crate) missing_chunks: usize,
+}
+
+/// An inclusive range of restore points.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RestorableRange {
+    /// The oldest restore point.
+    #[schema(format = DateTime)]
+    pub(crate) from: String,
+    /// The newest restore point.
+    #[schema(format = DateTime)]
+    pub(crate) through: String,
+}
+
+impl Backups {
+    pub(crate) async fn read(configs: &[BackupConfig], is_name_only: bool) -> Self {
+        Self {
+            backups: join_all(configs.iter().map(|config| describe(config, is_name_only))).await,
+        }
+    }
+}
+
+impl Backup {
+    /// Reads the state of a backup from its target.
+    async fn read(target: &BackupTarget) -> Self {
+        let backup = Self {
+            target: target.location.to_string(),
+            encrypted: target.key_file.is_some(),
+            ..Self::default()
+        };
+        let loaded: Result<_, BackupError> =
+            async { Manifest::load(&Target::open(target).await?).await }.await;
+        match loaded {
+            Err(error) => Self {
+                error: Some(error.to_string()),
+                ..backup
+            },
+            Ok(manifest) => Self {
+                cluster: Some(manifest.header.cluster.to_string()),
+                updated_at: Some(format_wall_time(manifest.header.revision.created_at)),
+                size_bytes: manifest.size_bytes(),
+                restorable: manifest
+                    .ranges()
+                    .map(|(from, through)| RestorableRange { from, through })
+                    .collect(),
+                pending_partitions: manifest.header.needs_snapshot.len(),
+                missing_chunks: manifest.header.missing_chunks.len(),
+                ..backup
+            },
+        }
+    }
+}
+
+/// A list of backup jobs.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct BackupJobs {
+    /// The jobs, oldest first.
+    pub(crate) jobs: Vec<BackupJob>,
+}
+
+/// An operation on a backup.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct BackupJob {
+    /// ID of the job.
+    pub(crate) id: String,
+    /// Name of the backup.
+    pub(crate) backup: String,
+    /// `create`, `prune`, `verify` or `restore`.
+    pub(crate) kind: String,
+    /// The region that runs the job.
+    pub(crate) region: String,
+    /// Time of the request.
+    #[schema(format = DateTime)]
+    pub(crate) requested_at: String,
+    /// `running`, `succeeded`, `failed` or `canceled`.
+    pub(crate) state: String,
+    /// The result, or the error after which a running job is being retried.
+    pub(crate) message: String,
+    /// Progress of the current phase.
+    pub(crate) progress: JobProgress,
+    /// For a restore, the numbers of rows that were or would be `written`, `deleted`, `undeleted`,
+    /// `unchanged`, `skipped_erased` and `skipped_corrupt`.
+    pub(crate) rows: BTreeMap<String, u64>,
+    /// For a restore, the first changes of each kind, and any warnings.
+    pub(crate) examples: Vec<String>,
+}
+
+/// The progress of one phase of a job.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct JobProgress {
+    /// Description of the phase.
+    pub(crate) phase: String,
+    /// Null if the amount of work is unknown.
+    pub(crate) percent: Option<u64>,
+    /// Bytes processed so far.
+    pub(crate) bytes: u64,
+    /// Average rate.
+    pub(crate) bytes_per_second: u64,
+    /// Estimated time until the phase ends.
+    pub(crate) remaining_seconds: Option<u64>,
+}
+
+impl From<&Report> for JobProgress {
+    fn from(report: &Report) -> Self {
+        let (done, seconds) = (
+            report.done.min(report.total),
+            report.elapsed.as_secs_f64().max(0.001),
+        );
+        Self {
+            phase: report.phase.clone(),
+            percent: (done * 100).checked_div(report.total),
+            bytes: report.bytes,
+            bytes_per_second: (report.bytes as f64 / seconds) as u64,
+            remaining_seconds: (done > 0)
+                .then(|| (seconds * (report.total - done) as f64 / done as f64).ceil() as u64),
+        }
+    }
+}
+
+impl From<Job> for BackupJob {
+    fn from(job: Job) -> Self {
+        Self {
+            id: job.id.to_string(),
+            backup: job.backup.to_string(),
+            kind: <&str>::from(&job.kind).to_owned(),
+            region: job.region.to_string(),
+            requested_at: format_wall_time(job.requested_at),
+            state: <&str>::from(job.state).to_owned(),
+            message: job.message,
+            progress: JobProgress::from(&job.report),
+            rows: job.report.rows,
+            examples: job.report.examples,
+        }
+    }
+}
+
+async fn describe(config: &BackupConfig, is_name_only: bool) -> Backup {
+    let state = if is_name_only {
+        Backup::default()
+    } else {
+        Backup::read(&config.target).await
+    };
+    Backup {
+        name: config.name.to_string(),
+        region: config.region.map(|region| region.to_string()),
+        ..state
+    }
+}
+
+async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    Ok(responses::json(
+        &Backups::read(&api.backups.configs, http.query.flag("names_only")?).await,
+    ))
+}
+
+async fn submit(api: &ClusterApi, http: &HttpRequest<'_>, kind: JobKind) -> HttpResult {
+    let job = api.backups.submit(path::name(http.params[0])?, kind).await?;
+    Ok(responses::json_with_status(
+        StatusCode::ACCEPTED,
+        &BackupJob::from(job),
+    ))
+}
+
+async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    submit(
+        api,
+        http,
+        JobKind::Create {
+            snapshot: http.query.flag("snapshot")?,
+        },
+    )
+    .await
+}
+
+async fn prune(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    submit(
+        api,
+        http,
+        JobKind::Prune {
+            repack: http.query.flag("repack")?,
+        },
+    )
+    .await
+}
+
+async fn restore(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    if !http.caller.grant.policies.is_empty() {
+        let detail = "an access key with a policy cannot restore data, because a restore can copy any record: use a key without a policy";
+        return Err(Problem::new(Code::Forbidden, detail));
+    }
+    let query = http.query;
+    let namespace = |name: &str| name.parse().map_err(|error| Problem::invalid(format!("{error}")));
+    let scope = match (
+        query.flag("all")?,
+        ["namespace", "prefix", "into"].map(|name| query.text(name)),
+    ) {
+        (true, [None, None, None]) => RestoreScope::Cluster {
+            skip_access_keys: query.flag("skip_access_keys")?,
+        },
+        (false, [Some(source), prefix, into]) => RestoreScope::Namespace {
+            source: namespace(source)?,
+            prefix: prefix.unwrap_or_default().to_owned(),
+            destination: namespace(into.unwrap_or(source))?,
+        },
+        _ => {
+            return Err(Problem::invalid(
+                "the query does not select the data to restore: pass either \"all=true\" or \"namespace\"",
+            ));
+        }
+    };
+    let point = match query.text("at") {
+        None => RestorePoint::Newest,
+        Some("end") => RestorePoint::EndOfLog,
+        Some(time) => RestorePoint::At(parse_past_time(time, api.clock.now()).map_err(Problem::invalid)?),
+    };
+    let request = RestoreRequest {
+        scope,
+        point,
+        is_dry_run: query.flag("dry_run")?,
+        keeps_extra: query.flag("keep_extra")?,
+        skips_corrupt: query.flag("skip_corrupt")?,
+        restores_settings: false,
+    };
+    submit(api, http, JobKind::Restore(request)).await
+}
+
+async fn jobs(api: &ClusterApi, _: &HttpRequest<'_>) -> HttpResult {
+    let jobs = api
+        .backups
+        .jobs
+        .list()
+        .await?
+        .into_iter()
+        .map(BackupJob::from)
+        .collect();
+    Ok(responses::json(&BackupJobs { jobs }))
+}
+
+async fn job(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    Ok(responses::json(&BackupJob::from(
+        api.backups.jobs.get(http.params[0].parse()?).await?,
+    )))
+}
+
+async fn cancel(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    Ok(responses::json(&BackupJob::from(
+        api.backups.jobs.cancel(http.params[0].parse()?).await?,
+    )))
+}

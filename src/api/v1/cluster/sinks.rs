@@ -1,0 +1,201 @@
+//! Endpoints for sinks and their dead-letter queues.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use crate::api::endpoints::Parameter::Text;
+use crate::api::endpoints::Verb::{Delete, Get, Post};
+use crate::api::endpoints::{Endpoint, Handler, Parameter, json};
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::state::ClusterApi;
+use crate::api::{path, responses};
+use crate::model::ids::SinkName;
+use crate::ports::clock::format_wall_time;
+use crate::sinks;
+
+/// Number of dead letters that one request handles.
+const PAGE_SIZE: usize = 200;
+const SELECTION: &[Parameter] = &[
+    Text("id", "Selects only the dead letter with this ID"),
+    Text(
+        "after",
+        "Selects the dead letters after this cursor. Pass `next` from the previous response",
+    ),
+];
+
+pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/sinks",
+        "Lists the configured sinks.",
+        Handler::Operators("sink.list", |api, http| Box::pin(list(api, http))),
+    )
+    .responses(200, "The sinks", json::<Sinks>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/sinks/{sink}/dead-letters",
+        "Lists the events that a sink has rejected, oldest first.",
+        Handler::Operators("dead_letter.list", |api, http| Box::pin(dead_letters(api, http))),
+    )
+    .query(SELECTION)
+    .responses(200, "A page of dead letters", json::<DeadLetters>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/sinks/{sink}/dead-letters/replay",
+        "Sends a page of dead letters again, and deletes those that the sink accepts.",
+        Handler::Operators("dead_letter.replay", |api, http| Box::pin(replay(api, http))),
+    )
+    .query(SELECTION)
+    .responses(
+        200,
+        "The dead letters of the page that remain",
+        json::<DeadLetters>(),
+    ),
+    Endpoint::new(
+        Delete,
+        "/v1/cluster/sinks/{sink}/dead-letters",
+        "Deletes a page of dead letters without sending them.",
+        Handler::Operators("dead_letter.discard", |api, http| Box::pin(discard(api, http))),
+    )
+    .query(SELECTION)
+    .responses(200, "The number of deleted dead letters", json::<DeadLetters>()),
+];
+
+/// The sinks in the responding node's `regions.toml`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Sinks {
+    /// The sinks, in the order of the file.
+    pub(crate) sinks: Vec<Sink>,
+}
+
+/// A destination for events.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Sink {
+    /// Name of the sink.
+    pub(crate) name: String,
+    /// `webhook`, `nats` or `kafka`.
+    pub(crate) protocol: String,
+    /// The ARN for bucket notification configurations.
+    pub(crate) arn: String,
+    /// Number of entries in the dead-letter queue.
+    pub(crate) dead_letters: usize,
+}
+
+/// A page of a dead-letter queue.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct DeadLetters {
+    /// The dead letters of the page that remain in the queue.
+    pub(crate) dead_letters: Vec<DeadLetter>,
+    /// Number of dead letters that the request delivered or discarded.
+    pub(crate) removed: usize,
+    /// The cursor of the next page, or null on the last page.
+    pub(crate) next: Option<String>,
+}
+
+/// An event that a sink kept rejecting, or a notice that events were lost.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct DeadLetter {
+    /// ID of the dead letter.
+    pub(crate) id: String,
+    /// The region that tried to deliver the event.
+    pub(crate) region: String,
+    /// Time at which the event entered the queue.
+    #[schema(format = DateTime)]
+    pub(crate) failed_at: String,
+    /// The last error.
+    pub(crate) reason: String,
+    /// Namespace or bucket of the event. Null for a notice.
+    pub(crate) namespace: Option<String>,
+    /// Key of the event. Null for a notice.
+    pub(crate) key: Option<String>,
+    /// The message, if the event is an S3 notification.
+    pub(crate) notification: Option<Value>,
+}
+
+impl From<sinks::DeadLetter> for DeadLetter {
+    fn from(letter: sinks::DeadLetter) -> Self {
+        let record = letter.event.map(|event| event.row.record);
+        Self {
+            id: letter.id,
+            region: letter.region.to_string(),
+            failed_at: format_wall_time(letter.failed_at),
+            reason: letter.reason,
+            namespace: record
+                .as_ref()
+                .map(|record| record.namespace.plain_name().to_owned()),
+            key: record.map(|record| record.key.to_string()),
+            notification: letter
+                .notification
+                .and_then(|json| serde_json::from_slice(&json).ok()),
+        }
+    }
+}
+
+async fn list(api: &ClusterApi, _: &HttpRequest<'_>) -> HttpResult {
+    let mut sinks = Vec::new();
+    for config in &api.sinks.configs {
+        sinks.push(Sink {
+            name: config.name.to_string(),
+            protocol: <&str>::from(config.protocol).to_owned(),
+            arn: config.arn(),
+            dead_letters: api.sinks.count_dead_letters(config.name).await?,
+        });
+    }
+    Ok(responses::json(&Sinks { sinks }))
+}
+
+/// Returns the sink, the selected page of its dead letters, and the cursor of the next page.
+async fn select(
+    api: &ClusterApi,
+    http: &HttpRequest<'_>,
+) -> Result<(SinkName, Vec<sinks::DeadLetter>, Option<String>), Problem> {
+    let sink = path::name(http.params[0])?;
+    let letters = api
+        .sinks
+        .dead_letters(sink, (http.query.text("id"), http.query.text("after")), PAGE_SIZE)
+        .await?;
+    let next = letters.get(PAGE_SIZE - 1).map(|last| last.id.clone());
+    Ok((sink, letters, next))
+}
+
+async fn dead_letters(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (_, letters, next) = select(api, http).await?;
+    let dead_letters = letters.into_iter().map(DeadLetter::from).collect();
+    Ok(responses::json(&DeadLetters {
+        dead_letters,
+        removed: 0,
+        next,
+    }))
+}
+
+async fn replay(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (sink, letters, mut next) = select(api, http).await?;
+    let results = api.sinks.replay(sink, &letters).await?;
+    if results.len() < letters.len() {
+        next = letters[..results.len()].last().map(|last| last.id.clone());
+    }
+    let removed = results.iter().flatten().count();
+    let failed = letters.into_iter().zip(results).filter_map(|(letter, result)| {
+        Some(DeadLetter {
+            reason: result.err()?,
+            ..letter.into()
+        })
+    });
+    Ok(responses::json(&DeadLetters {
+        dead_letters: failed.collect(),
+        removed,
+        next,
+    }))
+}
+
+async fn discard(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (sink, letters, next) = select(api, http).await?;
+    api.sinks.discard(sink, &letters).await?;
+    Ok(responses::json(&DeadLetters {
+        dead_letters: Vec::new(),
+        removed: letters.len(),
+        next,
+    }))
+}

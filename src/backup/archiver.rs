@@ -1,0 +1,455 @@
+//! Adds the cluster's changes to a backup.
+//!
+//! The manifest holds all progress, so any node can continue after a crash or a leader change.
+//! Chunks are committed before the batch that refers to them, and the consumer's position is stored
+//! only after the manifest.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::backup::batch::{BatchWriter, BlobKind};
+use crate::backup::chunks::{StoredChunks, references_of};
+use crate::backup::error::BackupError;
+use crate::backup::image::{END, SnapshotParser};
+use crate::backup::jobs::Progress;
+use crate::backup::manifest::{Header, Manifest, ManifestWriter, RESERVE, Reference};
+use crate::backup::service::Backups;
+use crate::backup::target::Target;
+use crate::config::{BackupConfig, BackupLocation};
+use crate::model::backup::{BatchId, BatchKind, Timeline, bases_at};
+use crate::model::change::Delta;
+use crate::model::errors::RegionError;
+use crate::model::feed::{Cursor, Position};
+use crate::model::hlc::{Hlc, WallTime};
+use crate::model::ids::PartitionId;
+use crate::model::partition_set::PartitionScope;
+use crate::model::record::RecordType;
+use crate::model::repair::RowSelection;
+use crate::model::rows::Row;
+use crate::model::vector::VersionVector;
+use crate::peers::fetch_rows::FetchRowsError;
+use crate::ports::clock::Clock as _;
+use crate::storage::partition::{IncomingRows, PartitionPlacement, SnapshotSource};
+use crate::wire::codec;
+use crate::wire::consumer::ConsumerId;
+use crate::wire::log_requests::{LogFilter, LogRequest};
+use crate::wire::snapshot::{ChunkContent, SnapshotId, decode_chunk};
+use crate::wire::values;
+
+/// Number of missing chunks that are retried per round. Each attempt can end in a timeout.
+const RETRIES_PER_ROUND: usize = 64;
+
+/// The writer of one backup. Must be discarded after any error or cancellation.
+pub(super) struct Archiver {
+    backups: Arc<Backups>,
+    config: BackupConfig,
+    pub(super) writer: ManifestWriter,
+    pub(super) chunks: StoredChunks,
+    /// Whether the stored consumer is behind the manifest.
+    is_consumer_stale: bool,
+}
+
+impl Archiver {
+    /// Opens the backup, or creates it if the target is empty.
+    pub(super) async fn open(backups: &Arc<Backups>, config: &BackupConfig) -> Result<Self, BackupError> {
+        let (log, location) = (&backups.log, &config.target.location);
+        if let BackupLocation::Directory(path) = location {
+            tokio::fs::create_dir_all(path)
+                .await
+                .map_err(|error| BackupError::access("create", location, &error))?;
+        }
+        let target = Target::open(&config.target).await?;
+        let (manifest, is_new) = match Manifest::load(&target).await {
+            Err(BackupError::NoBackup(_)) => (Self::first_manifest(backups, config).await?, true),
+            loaded => (loaded?, false),
+        };
+        let Header {
+            cluster,
+            founder,
+            partitions,
+            ..
+        } = manifest.header;
+        if (cluster, partitions) != (log.identity.cluster, log.identity.partitions)
+            || log.frontier().await?.position[0].get(&founder) == 0
+        {
+            return Err(BackupError::Rejected(format!(
+                "the backup at {location} belongs to another cluster, named {cluster}, and was not \
+                 changed: set read_only = true to restore from it, and back up to an empty target"
+            )));
+        }
+        let chunks = StoredChunks::load(&target, &manifest).await?;
+        // The previous writer may have failed because the target is full.
+        target.remove(RESERVE).await?;
+        let mut writer = ManifestWriter {
+            target,
+            manifest,
+            is_new,
+            unfinished: BTreeSet::new(),
+            written_bytes: 0,
+            reserved_bytes: 0,
+            scratch: backups.scratch.clone(),
+            clock: Arc::clone(&log.clock),
+            entropy: Arc::clone(&backups.jobs.entropy),
+            groups: Arc::clone(&log.groups),
+        };
+        writer.commit_and_delete_orphans().await?;
+        Ok(Self {
+            backups: Arc::clone(backups),
+            config: config.clone(),
+            writer,
+            chunks,
+            is_consumer_stale: true,
+        })
+    }
+
+    async fn first_manifest(backups: &Backups, config: &BackupConfig) -> Result<Manifest, BackupError> {
+        let (log, now) = (&backups.log, backups.log.clock.now());
+        let cursor = Cursor {
+            position: log.frontier().await?.position,
+            ..Cursor::default()
+        };
+        // This write also ensures that the system partition has a replica ID.
+        backups
+            .jobs
+            .iam
+            .store_consumer(ConsumerId::Backup(config.name), cursor.clone(), now)
+            .await?;
+        let founder = log.frontier().await?.position[0]
+            .iter()
+            .map(|dot| dot.replica)
+            .min_by_key(|replica| replica.incarnation);
+        Ok(Manifest::new(Header {
+            cluster: log.identity.cluster,
+            founder: founder.ok_or_else(RegionError::unexpected)?,
+            partitions: log.identity.partitions,
+            revision: BatchId {
+                created_at: now,
+                random: 0,
+            },
+            timeline: Timeline::default(),
+            cursor,
+            needs_snapshot: log.partitions.ids().collect(),
+            missing_chunks: Vec::new(),
+            needs_sweep: false,
+        }))
+    }
+
+    /// Archives all changes so far, and replaces the snapshots that were started before
+    /// `snapshots_after`. The log is also archived between snapshots, which can take hours.
+    pub(super) async fn run(
+        &mut self,
+        snapshots_after: WallTime,
+        progress: &Progress,
+    ) -> Result<(), BackupError> {
+        self.writer.reserve_space().await?;
+        self.archive_log(progress).await?;
+        let (mut due, mut archived_at) = (self.writer.manifest.header.needs_snapshot.clone(), Instant::now());
+        due.extend(
+            self.snapshot_times()
+                .into_iter()
+                .filter(|(_, at)| *at < snapshots_after)
+                .map(|(partition, _)| partition),
+        );
+        if !due.is_empty() {
+            progress.start("copying partitions", due.len() as u64);
+        }
+        while let Some(partition) = due.pop_first() {
+            self.snapshot(partition, progress).await?;
+            progress.advance(1);
+            if due.is_empty() || archived_at.elapsed() >= self.config.interval {
+                self.archive_log(progress).await?;
+                archived_at = Instant::now();
+            }
+        }
+        // Any remaining batch was empty, and has no files.
+        self.writer.unfinished.clear();
+        Ok(())
+    }
+
+    /// Returns the time at which the newest snapshot of each partition was started.
+    fn snapshot_times(&self) -> BTreeMap<PartitionId, WallTime> {
+        let batches = &self.writer.manifest.batches;
+        bases_at(batches, END)
+            .into_iter()
+            .map(|(partition, index)| (partition, batches[index].id.created_at))
+            .collect()
+    }
+
+    /// Archives the logs up to the current frontier, and extends the restorable range.
+    async fn archive_log(&mut self, progress: &Progress) -> Result<(), BackupError> {
+        let (log, snapshot_times) = (Arc::clone(&self.backups.log), self.snapshot_times());
+        let (started_at, frontier) = (log.clock.now(), log.frontier().await?);
+        let mut position = self.writer.manifest.header.cursor.position.clone();
+        let mut copy = LogCopy::new(self.writer.start_batch()?, self.chunks_to_retry(started_at));
+        for (index, partition) in log.partitions.ids().enumerate() {
+            while !self.writer.manifest.header.needs_snapshot.contains(&partition) {
+                let page = log
+                    .request(
+                        partition,
+                        LogRequest::Read(position[index].clone(), LogFilter::Commits),
+                    )
+                    .await?;
+                self.is_consumer_stale |= page.has_activity;
+                if page.has_gap || Some(&page.repaired_at) > snapshot_times.get(&partition) {
+                    tracing::warn!(backup = %self.config.name, %partition, "the log is missing changes that were not archived; taking a new snapshot");
+                    self.writer.manifest.header.needs_snapshot.insert(partition);
+                    break;
+                }
+                copy.add(partition, &page.commits, progress).await?;
+                position[index] = page.position;
+                if copy.batch.is_full() {
+                    let full =
+                        std::mem::replace(&mut copy, LogCopy::new(self.writer.start_batch()?, Vec::new()));
+                    self.commit_log(full, &position, None, progress).await?;
+                }
+                if position[index].covers_all(&frontier.position[index]) {
+                    break;
+                } else if page.is_last {
+                    log.replicas
+                        .catch_up_with_region(PartitionScope::Partition(partition))
+                        .await?;
+                }
+            }
+            // Retain the log entries that will follow the snapshot.
+            if self.writer.manifest.header.needs_snapshot.contains(&partition) {
+                (position[index], self.is_consumer_stale) = (frontier.position[index].clone(), true);
+            }
+        }
+        self.commit_log(copy, &position, Some(frontier.resolved), progress)
+            .await?;
+        if std::mem::take(&mut self.is_consumer_stale) {
+            let (id, cursor) = (
+                ConsumerId::Backup(self.config.name),
+                self.writer.manifest.header.cursor.clone(),
+            );
+            self.backups
+                .jobs
+                .iam
+                .store_consumer(id, cursor, started_at)
+                .await?;
+        }
+        self.backups
+            .publish(self.config.name, Some(&self.writer.manifest));
+        Ok(())
+    }
+
+    fn chunks_to_retry(&mut self, now: WallTime) -> Vec<Reference> {
+        let missing = &mut self.writer.manifest.header.missing_chunks;
+        missing.retain(|(_, since)| since.plus(self.config.retention) > now);
+        let count = missing.len().min(RETRIES_PER_ROUND);
+        missing.rotate_left(count);
+        missing
+            .iter()
+            .rev()
+            .take(count)
+            .map(|(chunk, _)| *chunk)
+            .collect()
+    }
+
+    async fn commit_log(
+        &mut self,
+        LogCopy {
+            mut batch,
+            references,
+            from,
+        }: LogCopy,
+        position: &Position,
+        resolved: Option<Hlc>,
+        progress: &Progress,
+    ) -> Result<(), BackupError> {
+        self.store_chunks(&mut batch, references, progress).await?;
+        let header = &mut self.writer.manifest.header;
+        header.cursor.position.clone_from(position);
+        if let Some(resolved) = resolved.filter(|_| header.needs_snapshot.is_empty()) {
+            header.timeline.resolve(resolved);
+        }
+        match batch.is_empty() {
+            true => self.writer.commit().await,
+            false => {
+                self.writer
+                    .commit_batch(batch.finish(BatchKind::Log { from }).await?)
+                    .await
+            }
+        }
+    }
+
+    async fn store_chunks(
+        &mut self,
+        batch: &mut BatchWriter,
+        references: Vec<Reference>,
+        progress: &Progress,
+    ) -> Result<(), BackupError> {
+        let hashes = self
+            .chunks
+            .store(&mut self.writer, &self.backups.objects, references, progress)
+            .await?;
+        batch.add_references(&hashes).await
+    }
+
+    async fn snapshot(&mut self, partition: PartitionId, progress: &Progress) -> Result<(), BackupError> {
+        let mut copy = SnapshotCopy {
+            batch: self.writer.start_batch()?,
+            parser: SnapshotParser::new(partition),
+            references: Vec::new(),
+            progress,
+        };
+        match self.backups.log.usable_replica(partition) {
+            Some(generation) => self.read_local(&mut copy, generation).await?,
+            None => self.read_remote(&mut copy).await?,
+        }
+        let SnapshotCopy {
+            mut batch,
+            parser: SnapshotParser { state, .. },
+            references,
+            ..
+        } = copy;
+        self.store_chunks(&mut batch, references, progress).await?;
+        let (header, through) = (&mut self.writer.manifest.header, state.last_hlc);
+        let position: &mut VersionVector = &mut header.cursor.position[usize::from(partition.0)];
+        let follows_gap = header.needs_snapshot.remove(&partition);
+        if follows_gap {
+            header.timeline.interrupt(through);
+            position.clone_from(&state.vector);
+        }
+        // After a rollback, the snapshot can be missing archived changes that return later.
+        position.intersect(&state.vector);
+        self.is_consumer_stale |= follows_gap;
+        self.writer
+            .commit_batch(
+                batch
+                    .finish(BatchKind::Snapshot {
+                        partition,
+                        through,
+                        follows_gap,
+                    })
+                    .await?,
+            )
+            .await
+    }
+
+    async fn read_local(&self, copy: &mut SnapshotCopy<'_>, generation: u64) -> Result<(), BackupError> {
+        let (log, partition, id) = (&self.backups.log, copy.parser.state.partition, SnapshotId(0));
+        log.replicas
+            .catch_up_with_region(PartitionScope::Partition(partition))
+            .await?;
+        let source = log
+            .database
+            .run(move |store| SnapshotSource::open_if_stable(store, partition, id))
+            .await??;
+        let source = source.filter(|_| log.usable_replica(partition) == Some(generation));
+        let source = source
+            .ok_or_else(|| RegionError::unavailable(format!("partition {partition} is being replaced")))?;
+        // The validator checks the rows against their digest, so corruption is not backed up.
+        let validator = IncomingRows::new(
+            PartitionPlacement {
+                partition,
+                count: log.identity.partitions,
+            },
+            id,
+            None,
+        );
+        let mut reader = Box::new((source.for_remote_region(RowSelection::default()), validator));
+        for number in 0.. {
+            let reading = log.database.blocking.run_background(move || {
+                let chunk = reader.0.chunk(number)?;
+                reader.1.receive(&chunk.bytes).map_err(FetchRowsError::from)?;
+                Ok::<_, BackupError>((reader, chunk))
+            });
+            let chunk;
+            (reader, chunk) = reading.await??;
+            if chunk.is_last {
+                break;
+            }
+            copy.add(&chunk.bytes).await?;
+        }
+        Ok(())
+    }
+
+    async fn read_remote(&self, copy: &mut SnapshotCopy<'_>) -> Result<(), BackupError> {
+        let partition = copy.parser.state.partition;
+        let not_held = || RegionError::NotHeld(Box::new([partition].into_iter().collect()));
+        let raft = self.backups.raft.as_ref().ok_or_else(not_held)?;
+        let connection = raft
+            .client
+            .connection(raft.router.leader_of(partition).await?)
+            .map_err(|_| not_held())?;
+        let mut rows = self.backups.fetcher.request_all(&connection, partition).await?;
+        while let Some(chunk) = rows.next().await? {
+            copy.add(&chunk).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Log entries that are being written to a batch.
+struct LogCopy {
+    batch: BatchWriter,
+    references: Vec<Reference>,
+    from: Hlc,
+}
+
+impl LogCopy {
+    fn new(batch: BatchWriter, references: Vec<Reference>) -> Self {
+        Self {
+            batch,
+            references,
+            from: END,
+        }
+    }
+
+    async fn add(
+        &mut self,
+        partition: PartitionId,
+        commits: &[Bytes],
+        progress: &Progress,
+    ) -> Result<(), BackupError> {
+        if commits.is_empty() {
+            return Ok(());
+        }
+        for commit in commits {
+            progress.add_bytes(commit.len() as u64);
+            let commit = values::decode_commit(commit)?;
+            self.from = self.from.min(commit.hlc);
+            for change in &commit.changes {
+                if let Delta::ObjectPut { value, .. } | Delta::ObjectRestore { value, .. } = &change.delta {
+                    self.references.extend(references_of(partition, value));
+                }
+            }
+        }
+        self.batch
+            .add(BlobKind::Commits(partition), codec::encode(&commits).into())
+            .await
+    }
+}
+
+/// A snapshot that is being written to a batch.
+struct SnapshotCopy<'a> {
+    batch: BatchWriter,
+    parser: SnapshotParser,
+    references: Vec<Reference>,
+    progress: &'a Progress,
+}
+
+impl SnapshotCopy<'_> {
+    async fn add(&mut self, chunk: &[u8]) -> Result<(), BackupError> {
+        let ChunkContent::Records(piece) = decode_chunk(chunk)?.content else {
+            return Ok(());
+        };
+        for (key, record) in self.parser.parse(&piece)? {
+            if key.row.record.record_type == RecordType::Object
+                && let Row::Object(row) = values::decode_row(RecordType::Object, &record.value)?
+            {
+                self.references.extend(
+                    row.versions()
+                        .iter()
+                        .flat_map(|version| references_of(key.partition, &version.value)),
+                );
+            }
+        }
+        self.progress.add_bytes(piece.len() as u64);
+        self.batch.add(BlobKind::Records, piece).await
+    }
+}

@@ -1,0 +1,171 @@
+//! The stored form of a blob.
+//!
+//! | field | bytes | contents |
+//! |---|---|---|
+//! | format | 1 | [`FORMAT`] |
+//! | key ID | 8 | Fingerprint of the key, or zeros without encryption |
+//! | salt | 16 | Random input from which the blob's key is derived |
+//! | payload | | A zstd frame, encrypted with AES-256-GCM if there is a key |
+//! | checksum | 8 | CRC-64 of the blob's address and all other fields |
+//!
+//! The checksum needs no key, which distinguishes a corrupt file from a wrong key. The address is
+//! authenticated too, so a blob cannot be substituted for another.
+
+use bytes::Bytes;
+use crc_fast::{CrcAlgorithm, Digest};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::rand::{SecureRandom as _, SystemRandom};
+
+const FORMAT: u8 = 1;
+const HEADER_BYTES: usize = 1 + 8 + 16;
+const COMPRESSION_LEVEL: i32 = 1;
+/// Bounds the memory that a forged blob can make a node allocate.
+const BLOB_BYTES_MAX: u64 = 256 << 20;
+
+/// The reason why a blob cannot be opened.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum OpenError {
+    Corrupt(&'static str),
+    /// Describes how the blob is stored.
+    WrongKey(&'static str),
+}
+
+/// Seals and opens the blobs of one backup.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Envelope {
+    key: Option<[u8; 32]>,
+    key_id: [u8; 8],
+}
+
+impl Envelope {
+    /// Creates an envelope that encrypts. `secret` must have high entropy, because it is not stretched.
+    pub(super) fn encrypting(secret: &[u8]) -> Self {
+        let mut key_id = [0; 8];
+        key_id.copy_from_slice(&blake3::derive_key("atoll 2026 backup key id v1", secret)[..8]);
+        Self {
+            key: Some(blake3::derive_key("atoll 2026 backup key v1", secret)),
+            key_id,
+        }
+    }
+
+    /// Returns the cipher for the blob with this header. It encrypts only one message, so the nonce
+    /// is constant.
+    fn cipher(&self, header: &[u8]) -> Option<(LessSafeKey, Nonce)> {
+        let key = UnboundKey::new(&AES_256_GCM, blake3::keyed_hash(&self.key?, header).as_bytes());
+        Some((
+            LessSafeKey::new(key.expect("a hash has the length of a key")),
+            Nonce::assume_unique_for_key([0; 12]),
+        ))
+    }
+
+    /// Appends the stored form of `plain` to `output`.
+    pub(super) fn seal(&self, address: &str, plain: &[u8], output: &mut Vec<u8>) {
+        let (start, mut salt) = (output.len(), [0; 16]);
+        SystemRandom::new()
+            .fill(&mut salt)
+            .expect("the operating system provides randomness");
+        output.extend([&[FORMAT][..], &self.key_id, &salt].concat());
+        output
+            .extend(zstd::bulk::compress(plain, COMPRESSION_LEVEL).expect("the compression level is valid"));
+        let (header, payload) = output[start..].split_at_mut(HEADER_BYTES);
+        if let Some((cipher, nonce)) = self.cipher(header) {
+            let tag = cipher.seal_in_place_separate_tag(nonce, Aad::from(address), payload);
+            output.extend(tag.expect("a blob is far below the cipher's size limit").as_ref());
+        }
+        output.extend(checksum(address, &output[start..]));
+    }
+
+    /// Reverses [`Self::seal`].
+    pub(super) fn open(&self, address: &str, stored: &[u8]) -> Result<Bytes, OpenError> {
+        let intact = stored
+            .split_last_chunk()
+            .filter(|(content, sum)| **sum == checksum(address, content));
+        let parts = intact.and_then(|(content, _)| content.split_at_checked(HEADER_BYTES));
+        let (header, mut payload) = parts.ok_or(OpenError::Corrupt("checksum mismatch"))?;
+        if header[0] != FORMAT {
+            return Err(OpenError::Corrupt("its format is unknown to this version"));
+        }
+        match &header[1..9] {
+            id if id == self.key_id => {}
+            _ if self.key.is_none() => return Err(OpenError::WrongKey("encrypted")),
+            [0, 0, 0, 0, 0, 0, 0, 0] => return Err(OpenError::WrongKey("not encrypted")),
+            _ => return Err(OpenError::WrongKey("encrypted with a different key")),
+        }
+        let mut buffer;
+        if let Some((cipher, nonce)) = self.cipher(header) {
+            buffer = payload.to_vec();
+            payload = cipher
+                .open_in_place(nonce, Aad::from(address), &mut buffer)
+                .map_err(|_| OpenError::Corrupt("authentication failed"))?;
+        }
+        let size = zstd::zstd_safe::get_frame_content_size(payload)
+            .ok()
+            .flatten()
+            .filter(|size| *size <= BLOB_BYTES_MAX);
+        let plain = size.and_then(|size| zstd::bulk::decompress(payload, size as usize).ok());
+        plain
+            .map(Bytes::from)
+            .ok_or(OpenError::Corrupt("decompression failed"))
+    }
+}
+
+fn checksum(address: &str, content: &[u8]) -> [u8; 8] {
+    let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
+    digest.update(address.as_bytes());
+    digest.update(content);
+    digest.finalize().to_be_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn corruption_is_distinguished_from_a_wrong_key() {
+        let envelopes = [
+            Envelope::default(),
+            Envelope::encrypting(b"one"),
+            Envelope::encrypting(b"two"),
+        ];
+        for writer in &envelopes {
+            let mut stored = Vec::new();
+            writer.seal("here", b"secret", &mut stored);
+            assert_eq!(
+                stored.windows(6).any(|window| window == b"secret"),
+                writer.key.is_none()
+            );
+            assert_eq!(writer.open("here", &stored).unwrap(), "secret");
+            assert!(matches!(
+                writer.open("there", &stored),
+                Err(OpenError::Corrupt(_))
+            ));
+            for other in envelopes.iter().filter(|other| other.key != writer.key) {
+                assert!(matches!(other.open("here", &stored), Err(OpenError::WrongKey(_))));
+            }
+            for index in 0..stored.len() {
+                let mut flipped = stored.clone();
+                flipped[index] ^= 1;
+                assert!(matches!(
+                    writer.open("here", &flipped),
+                    Err(OpenError::Corrupt(_))
+                ));
+                assert!(matches!(
+                    writer.open("here", &stored[..index]),
+                    Err(OpenError::Corrupt(_))
+                ));
+            }
+        }
+    }
+
+    #[test]
+    fn tampering_is_detected_despite_a_valid_checksum() {
+        let (envelope, mut stored) = (Envelope::encrypting(b"key"), Vec::new());
+        envelope.seal("here", b"secret", &mut stored);
+        stored.truncate(stored.len() - 8);
+        stored.extend(checksum("there", &stored));
+        assert_eq!(
+            envelope.open("there", &stored),
+            Err(OpenError::Corrupt("authentication failed"))
+        );
+    }
+}

@@ -1,0 +1,330 @@
+//! Backup operations that an operator has requested.
+//!
+//! A job is a replicated record, and the leader of the system partition in the job's region runs it.
+//! Every operation is idempotent, so a new leader simply runs an unfinished job again.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use derive_more::derive::Display;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::backup::error::BackupError;
+use crate::backup::restore::RestoreRequest;
+use crate::catalog::iam_values;
+use crate::coordinator::iam::IamRecords;
+use crate::coordinator::region_log::RegionLog;
+use crate::model::errors::RegionError;
+use crate::model::hlc::WallTime;
+use crate::model::ids::{BackupName, Namespace, RegionId};
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::ports::clock::Clock as _;
+use crate::ports::entropy::Entropy;
+
+const PENDING: &str = "backup-job:pending:";
+const FINISHED: &str = "backup-job:finished:";
+/// Time for which the result of a job is kept.
+const RESULT_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Interval between updates of a running job's record.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const PENDING_MAX: usize = 32;
+
+/// Identifies a job. IDs sort by the time of the request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
+#[display("{_0:016x}")]
+pub(crate) struct JobId(pub(super) u64);
+
+impl FromStr for JobId {
+    type Err = RegionError;
+
+    fn from_str(text: &str) -> Result<Self, RegionError> {
+        let invalid = |_| RegionError::Invalid(format!("{text:?} is not a job ID: see `atoll backup jobs`"));
+        u64::from_str_radix(text, 16).map(Self).map_err(invalid)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum JobKind {
+    /// Archives all changes so far, and optionally takes new snapshots.
+    Create {
+        snapshot: bool,
+    },
+    Prune {
+        repack: bool,
+    },
+    Verify,
+    Restore(RestoreRequest),
+}
+
+impl JobKind {
+    pub(super) fn changes_backup(&self) -> bool {
+        matches!(self, Self::Create { .. } | Self::Prune { .. })
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum JobState {
+    Running,
+    Succeeded,
+    Failed,
+    Canceled,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Job {
+    pub(crate) id: JobId,
+    pub(crate) backup: BackupName,
+    pub(crate) region: RegionId,
+    pub(crate) kind: JobKind,
+    pub(crate) requested_at: WallTime,
+    pub(crate) state: JobState,
+    /// The result of a finished job, or the error after which a running job is retried.
+    pub(crate) message: String,
+    pub(crate) report: Report,
+}
+
+/// The progress of a job.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) phase: String,
+    /// Units of work in the current phase. The total is 0 if it is unknown.
+    pub(crate) done: u64,
+    pub(crate) total: u64,
+    /// Bytes that the current phase has processed.
+    pub(crate) bytes: u64,
+    /// Time since the current phase started.
+    pub(crate) elapsed: Duration,
+    /// Numbers of rows, by what a restore did with them.
+    pub(crate) rows: BTreeMap<String, u64>,
+    /// The first few changes of a restore.
+    pub(crate) examples: Vec<String>,
+}
+
+/// Collects the [`Report`] of a running operation.
+#[derive(Debug)]
+pub(crate) struct Progress(Mutex<(Report, Instant)>);
+
+impl Default for Progress {
+    fn default() -> Self {
+        Self(Mutex::new((Report::default(), Instant::now())))
+    }
+}
+
+impl Progress {
+    pub(super) fn start(&self, phase: &str, total: u64) {
+        let (report, started) = &mut *self.0.lock();
+        (report.phase, report.done, report.total, report.bytes) = (phase.to_owned(), 0, total, 0);
+        *started = Instant::now();
+    }
+
+    pub(super) fn advance(&self, done: u64) {
+        self.0.lock().0.done += done;
+    }
+
+    pub(super) fn add_bytes(&self, bytes: u64) {
+        self.0.lock().0.bytes += bytes;
+    }
+
+    /// Counts a row, and keeps the first few examples of each outcome.
+    pub(super) fn count(&self, outcome: &str, example: impl FnOnce() -> Option<String>) {
+        const EXAMPLES_MAX: u64 = 25;
+        let report = &mut self.0.lock().0;
+        let count = report.rows.entry(outcome.to_owned()).or_default();
+        *count += 1;
+        if *count <= EXAMPLES_MAX {
+            report.examples.extend(example());
+        }
+    }
+
+    pub(crate) fn report(&self) -> Report {
+        let (report, started) = &*self.0.lock();
+        Report {
+            elapsed: started.elapsed(),
+            ..report.clone()
+        }
+    }
+}
+
+/// Stores, lists and runs jobs.
+pub(crate) struct Jobs {
+    pub(crate) entropy: Arc<dyn Entropy>,
+    pub(crate) log: Arc<RegionLog>,
+    pub(crate) iam: Arc<IamRecords>,
+}
+
+impl Jobs {
+    /// Records a new job. Returns an unfinished job instead if it restores or verifies the same data,
+    /// so that an interrupted command can simply be repeated.
+    pub(super) async fn submit(
+        &self,
+        backup: BackupName,
+        region: RegionId,
+        kind: JobKind,
+    ) -> Result<Job, RegionError> {
+        let (pending, requested_at) = (self.pending()?, self.log.clock.now());
+        for other in &pending {
+            match (&other.kind, &kind) {
+                (JobKind::Verify, JobKind::Verify) if other.backup == backup => return Ok(other.clone()),
+                (JobKind::Restore(old), JobKind::Restore(new))
+                    if other.backup == backup && old.is_repeated_by(new) =>
+                {
+                    return Ok(other.clone());
+                }
+                (JobKind::Restore(old), JobKind::Restore(new)) if old.conflicts_with(new) => {
+                    let id = other.id;
+                    return Err(RegionError::Conflict(format!(
+                        "job {id} is restoring the same data: wait for it, or run `atoll backup cancel {id}`"
+                    )));
+                }
+                _ => {}
+            }
+        }
+        if pending.len() >= PENDING_MAX {
+            return Err(RegionError::Conflict(format!(
+                "{PENDING_MAX} jobs are unfinished: see `atoll backup jobs`"
+            )));
+        }
+        let id = JobId(requested_at.as_millis() << 20 | self.entropy.next_u64() >> 44);
+        let report = Report {
+            phase: format!("waiting for {region} to start the job"),
+            ..Report::default()
+        };
+        let job = Job {
+            id,
+            backup,
+            region,
+            kind,
+            requested_at,
+            state: JobState::Running,
+            message: String::new(),
+            report,
+        };
+        self.store(&job).await.map(|()| job)
+    }
+
+    async fn store(&self, job: &Job) -> Result<(), RegionError> {
+        let (pending, expires_at) = (
+            format!("{PENDING}{}", job.id),
+            Some(self.log.clock.now().plus(RESULT_RETENTION)),
+        );
+        // A report that races with a cancellation in another region must not outlive the result.
+        let writes = match job.state {
+            JobState::Running => vec![
+                iam_values::put(&pending, job)
+                    .expiring_at(expires_at.map(|at| at.minus(RESULT_RETENTION / 2))),
+            ],
+            _ => vec![
+                iam_values::delete(&pending),
+                iam_values::put(&format!("{FINISHED}{}", job.id), job).expiring_at(expires_at),
+            ],
+        };
+        self.iam.write_all(writes).await
+    }
+
+    fn finished(&self, id: JobId) -> Result<Option<Job>, RegionError> {
+        Ok(iam_values::get(
+            self.log.database.store.as_ref(),
+            &format!("{FINISHED}{id}"),
+        )?)
+    }
+
+    /// Returns the unfinished jobs of all regions, oldest first.
+    pub(super) fn pending(&self) -> Result<Vec<Job>, RegionError> {
+        let mut jobs: Vec<Job> = iam_values::all(self.log.database.store.as_ref(), PENDING)?;
+        jobs.retain(|job| matches!(self.finished(job.id), Ok(None)));
+        Ok(jobs)
+    }
+
+    /// Returns the unfinished jobs and those that finished recently, oldest first.
+    pub(crate) async fn list(&self) -> Result<Vec<Job>, RegionError> {
+        self.log
+            .replicas
+            .catch_up_with_configuration(&Namespace::iam())
+            .await?;
+        let pending = self.pending()?;
+        let finished: Vec<Job> = self
+            .log
+            .database
+            .run(|store| iam_values::all(store, FINISHED))
+            .await??;
+        let by_id: BTreeMap<JobId, Job> = pending
+            .into_iter()
+            .chain(finished)
+            .map(|job| (job.id, job))
+            .collect();
+        Ok(by_id.into_values().collect())
+    }
+
+    pub(crate) async fn get(&self, id: JobId) -> Result<Job, RegionError> {
+        self.log
+            .replicas
+            .catch_up_with_configuration(&Namespace::iam())
+            .await?;
+        let pending = self.pending()?.into_iter().find(|job| job.id == id);
+        let found = self.finished(id)?.or(pending);
+        found.ok_or_else(|| {
+            RegionError::NotFound(format!("this region has no job {id}: see `atoll backup jobs`"))
+        })
+    }
+
+    /// Cancels a job unless it has finished. The node that runs the job stops within seconds.
+    pub(crate) async fn cancel(&self, id: JobId) -> Result<Job, RegionError> {
+        let mut job = self.get(id).await?;
+        if job.state == JobState::Running {
+            (job.state, job.message) = (
+                JobState::Canceled,
+                "the job was canceled, and its earlier changes remain".to_owned(),
+            );
+            self.store(&job).await?;
+        }
+        Ok(job)
+    }
+
+    /// Runs `operation`, and publishes its progress and result. Returns whether it succeeded. The
+    /// operation is dropped if the job is canceled or this node loses its leadership.
+    pub(super) async fn run(
+        &self,
+        mut job: Job,
+        progress: &Progress,
+        operation: impl Future<Output = Result<String, BackupError>>,
+    ) -> Result<bool, RegionError> {
+        let is_assigned =
+            || self.log.groups.leads(SYSTEM_PARTITION) && matches!(self.finished(job.id), Ok(None));
+        let reporting = async {
+            loop {
+                sleep(REPORT_INTERVAL).await;
+                if !is_assigned() {
+                    break;
+                }
+                // The next report replaces a report that fails.
+                let _ = self
+                    .store(&Job {
+                        report: progress.report(),
+                        ..job.clone()
+                    })
+                    .await;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            () = reporting => return Ok(false),
+            result = operation => result,
+        };
+        (job.state, job.message) = match result {
+            Ok(summary) => (JobState::Succeeded, summary),
+            Err(error) if error.is_transient() => {
+                (JobState::Running, format!("retrying after an error: {error}"))
+            }
+            Err(error) => (JobState::Failed, error.to_string()),
+        };
+        job.report = progress.report();
+        tracing::info!(job = %job.id, kind = <&str>::from(&job.kind), state = <&str>::from(job.state), result = job.message, "ran a backup job");
+        self.store(&job).await.map(|()| job.state == JobState::Succeeded)
+    }
+}

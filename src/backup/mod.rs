@@ -1,0 +1,39 @@
+//! Continuous backups and point-in-time restores (decision 0074).
+//!
+//! The storage format, from the bottom up:
+//!
+//! - `target` accesses a directory or an S3 bucket.
+//! - `envelope` compresses, encrypts and checksums each blob.
+//! - `batch` groups blobs into immutable directories, each sealed by a Merkle root.
+//! - `manifest` lists the batches. Replacing its root file is the only commit point.
+//!
+//! The operations, which `service` runs on a schedule or as replicated `jobs`:
+//!
+//! - `archiver` adds log entries and snapshots, and `chunks` adds the object data that they refer to.
+//! - `prune` removes expired data, and `verify` reads everything back.
+//! - `image` reconstructs the rows as of a time. `restore` and `reconcile` write them to the cluster.
+
+mod archiver;
+#[cfg(test)]
+mod backup_test;
+mod batch;
+mod chunks;
+mod envelope;
+mod error;
+mod image;
+mod jobs;
+mod manifest;
+mod prune;
+mod reconcile;
+mod restore;
+mod service;
+mod target;
+mod verify;
+
+pub(crate) use error::BackupError;
+pub(crate) use jobs::{Job, JobKind, Jobs, Progress, Report};
+pub(crate) use manifest::Manifest;
+pub(crate) use restore::{RestorePoint, RestoreRequest, RestoreScope};
+pub(crate) use service::Backups;
+pub(crate) use target::Target;
+pub(crate) use verify::verify;

@@ -1,0 +1,615 @@
+//! Restores a namespace into a live cluster, or a whole backup into a new cluster.
+//!
+//! Both kinds apply the data as new writes, so the destination can have any regions, nodes and
+//! partition count. Nothing is written before all rows have been read and verified, and all object
+//! data is known to be in the backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::backup::chunks::ChunkReader;
+use crate::backup::error::BackupError;
+use crate::backup::image::{Contents, END, Image};
+use crate::backup::jobs::{Job, JobKind, JobState, Progress};
+use crate::backup::manifest::Manifest;
+use crate::backup::reconcile::Reconciler;
+use crate::backup::service::Backups;
+use crate::backup::target::Target;
+use crate::catalog::iam_values;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::restore::RestoreState;
+use crate::model::access::Principal;
+use crate::model::bucket::{ACL, Bucket, BucketChange, LIFECYCLE, NOTIFICATION, POLICY, Versioning};
+use crate::model::erasure::{ErasureId, Part, Scope};
+use crate::model::errors::RegionError;
+use crate::model::feed::{Event, Selector, Value};
+use crate::model::hlc::{Hlc, WallTime};
+use crate::model::ids::Namespace;
+use crate::model::namespace::NamespaceChange;
+use crate::model::request::{Action, Query, Request};
+use crate::model::results::QueryResult;
+use crate::model::session::Consistency;
+use crate::ports::clock::format_wall_time;
+use crate::ports::store::Store;
+use crate::wire::{access_key, erasure};
+
+/// Time for which a request is repeated before the whole job is retried.
+const RETRY_TIME: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum RestorePoint {
+    /// The newest restorable time that is not after the request.
+    Newest,
+    At(WallTime),
+    /// Every archived change, including those after the newest restorable time.
+    EndOfLog,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum RestoreScope {
+    /// All namespaces with their settings, into an empty cluster.
+    Cluster { skip_access_keys: bool },
+    Namespace {
+        source: Namespace,
+        prefix: String,
+        destination: Namespace,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RestoreRequest {
+    pub(crate) scope: RestoreScope,
+    pub(crate) point: RestorePoint,
+    pub(crate) is_dry_run: bool,
+    /// Keeps the rows that the backup does not have.
+    pub(crate) keeps_extra: bool,
+    /// Skips objects whose data is missing or corrupt in the backup, instead of failing.
+    pub(crate) skips_corrupt: bool,
+    /// Whether the destination had no settings when the restore was requested.
+    pub(crate) restores_settings: bool,
+}
+
+impl RestoreRequest {
+    /// Checks the state of the destination.
+    pub(super) async fn prepare(&mut self, backups: &Backups) -> Result<(), RegionError> {
+        let namespaces = &backups.namespaces;
+        self.restores_settings = match &self.scope {
+            RestoreScope::Namespace { destination, .. } => {
+                namespaces.restore.check_complete()?;
+                !namespaces.is_configured(destination)
+            }
+            RestoreScope::Cluster { .. }
+                if self.is_dry_run || namespaces.restore.check_complete().is_err() =>
+            {
+                true
+            }
+            RestoreScope::Cluster { .. } => match namespaces_with_data(backups).await?.first() {
+                None => true,
+                Some(name) => {
+                    return Err(RegionError::Conflict(format!(
+                        "a whole backup can only be restored into an empty cluster, but this cluster has data \
+                         in {name}: nothing was changed; restore single namespaces instead"
+                    )));
+                }
+            },
+        };
+        Ok(())
+    }
+
+    pub(super) fn is_repeated_by(&self, other: &Self) -> bool {
+        *self
+            == Self {
+                restores_settings: self.restores_settings,
+                ..other.clone()
+            }
+    }
+
+    pub(super) fn conflicts_with(&self, other: &Self) -> bool {
+        let destinations = [self, other].map(|request| match &request.scope {
+            RestoreScope::Namespace { destination, .. } => Some(destination),
+            RestoreScope::Cluster { .. } => None,
+        });
+        let are_disjoint = matches!(destinations, [Some(one), Some(another)] if one != another);
+        !self.is_dry_run && !other.is_dry_run && !are_disjoint
+    }
+
+    pub(super) fn is_whole_cluster(&self) -> bool {
+        matches!(self.scope, RestoreScope::Cluster { .. })
+    }
+}
+
+async fn namespaces_with_data(backups: &Backups) -> Result<Vec<Namespace>, RegionError> {
+    let action = Action::Read(Query::Namespaces(None));
+    let QueryResult::Namespaces(usage) =
+        execute(backups, Principal::Store, &Namespace::system(), action).await?
+    else {
+        return Err(RegionError::unexpected());
+    };
+    let used = usage
+        .into_iter()
+        .filter(|(name, usage)| usage.has_data() && !name.is_system() && !name.is_whole_tenant());
+    Ok(used.map(|(name, _)| name).collect())
+}
+
+async fn execute(
+    backups: &Backups,
+    principal: Principal,
+    namespace: &Namespace,
+    action: Action,
+) -> Result<QueryResult, RegionError> {
+    let consistency = Some(Consistency::LocalQuorum);
+    let request = Request {
+        principal,
+        consistency,
+        timeout: RETRY_TIME,
+        ..Request::new(namespace.clone(), action)
+    };
+    Box::pin(
+        backups
+            .objects
+            .execute(request, &backups.admitter.admit_unlimited()?),
+    )
+    .await
+}
+
+/// Repeats an idempotent operation while the cluster is temporarily unable to execute it.
+pub(super) async fn retry<T, F: Future<Output = Result<T, BackupError>>>(
+    operation: impl Fn() -> F,
+) -> Result<T, BackupError> {
+    let deadline = Instant::now() + RETRY_TIME;
+    loop {
+        match operation().await {
+            Err(error) if error.is_transient() && Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
+/// A running restore.
+pub(super) struct Restore<'a> {
+    pub(super) backups: &'a Backups,
+    pub(super) request: &'a RestoreRequest,
+    pub(super) progress: &'a Progress,
+    pub(super) image: Arc<Image>,
+    pub(super) chunks: ChunkReader,
+    /// The erasures since the restore point. Their keys are left unchanged.
+    pub(super) erased: Vec<Scope>,
+    /// The settings at the restore point.
+    settings: NamespaceCatalog,
+}
+
+impl<'a> Restore<'a> {
+    /// Executes a restore job, and returns its summary.
+    pub(super) async fn run(
+        backups: &'a Backups,
+        job: &Job,
+        request: &'a RestoreRequest,
+        target: &Target,
+        progress: &'a Progress,
+    ) -> Result<String, BackupError> {
+        let (manifest, at) = find_restore_point(backups, job, request, target, progress).await?;
+        let restore = Box::pin(Self::prepare(backups, request, (target, &manifest), at, progress)).await?;
+        let state = &backups.namespaces.restore;
+        // Clients may have written since an earlier attempt opened the cluster.
+        if state.id() == job.id.0 && state.check_complete().is_ok() {
+            restore.move_homes().await;
+            return Ok("restored the cluster".to_owned());
+        }
+        let reconcilers = restore.reconcilers().await?;
+        let keys = restore.access_keys().await?;
+        progress.start("checking the backup", reconcilers.len() as u64);
+        let mut total = 0;
+        for reconciler in &reconcilers {
+            total += reconciler.check().await?;
+        }
+        progress.start(
+            if request.is_dry_run {
+                "comparing"
+            } else {
+                "restoring"
+            },
+            total,
+        );
+        Box::pin(restore.apply(job, &reconcilers, keys))
+            .await
+            .map_err(|error| match error.is_transient() || request.is_dry_run {
+                true => error,
+                false => BackupError::Rejected(format!(
+                    "the restore is incomplete, and repeating the command continues it: {error}"
+                )),
+            })?;
+        let point = if request.point == RestorePoint::EndOfLog {
+            "the end of the archived log".to_owned()
+        } else {
+            format_wall_time(at.plus(1 << 12).wall())
+        };
+        Ok(match request.is_dry_run {
+            true => format!("nothing was changed; compared with the state at {point}"),
+            false => format!("restored the state at {point}"),
+        })
+    }
+
+    async fn prepare(
+        backups: &'a Backups,
+        request: &'a RestoreRequest,
+        source: (&Target, &Manifest),
+        at: Hlc,
+        progress: &'a Progress,
+    ) -> Result<Self, BackupError> {
+        // The image stops growing before the node has to reject writes.
+        let scratch = (backups.scratch.as_path(), 2 * backups.disk_reserve_bytes);
+        // The deletions of an erasure after the restorable range may not have been archived.
+        let archived = at.min(source.1.header.timeline.newest().unwrap_or_default());
+        let mut erased = backups
+            .log
+            .database
+            .run(move |store| erasures_after(store, archived))
+            .await??;
+        match Image::build(source, END, Contents::Nothing, scratch, progress).await {
+            Ok(latest) => erased.extend(
+                latest
+                    .run(move |image| erasures_after(&image.store, archived))
+                    .await?,
+            ),
+            // Corruption after the restore point must not prevent the restore.
+            Err(error) if error.is_corruption() => progress.count("warning", || {
+                Some(format!(
+                    "later erasures could not be read, so repeat them: {error}"
+                ))
+            }),
+            Err(error) => return Err(error),
+        }
+        let contents = match &request.scope {
+            RestoreScope::Cluster { .. } => Contents::Everything,
+            RestoreScope::Namespace { source, prefix, .. } => {
+                Contents::Namespace(source.clone(), prefix.clone())
+            }
+        };
+        let image = Image::build(source, at, contents, scratch, progress).await?;
+        let settings = image
+            .run(|image| Ok(NamespaceCatalog::load(&image.store)?))
+            .await?;
+        let chunks = ChunkReader::load(source.0, source.1).await?;
+        Ok(Self {
+            backups,
+            request,
+            progress,
+            image,
+            chunks,
+            erased,
+            settings,
+        })
+    }
+
+    /// Returns one reconciler for each namespace in the scope.
+    async fn reconcilers(&self) -> Result<Vec<Reconciler<'_>>, BackupError> {
+        let reconciler = |source: &Namespace, prefix: &str, destination: &Namespace| Reconciler {
+            restore: self,
+            source: Selector {
+                namespace: self.settings.stored_name(source),
+                prefix: prefix.to_owned(),
+                record_type: None,
+            },
+            destination: destination.clone(),
+        };
+        let stored = self.image.namespaces.lock().clone();
+        if let RestoreScope::Namespace {
+            source,
+            prefix,
+            destination,
+        } = &self.request.scope
+        {
+            // A misspelled name must not empty the destination.
+            let is_known = stored.contains(&self.settings.stored_name(source))
+                || (prefix.is_empty() && self.settings.is_configured(source));
+            if !is_known {
+                return Err(BackupError::Rejected(format!(
+                    "the backup has nothing under {source}/{prefix} at that time, so nothing was changed: check the name and the time"
+                )));
+            }
+            return Ok(vec![reconciler(source, prefix, destination)]);
+        }
+        let mut names: BTreeSet<Namespace> = stored.iter().map(Namespace::without_generation).collect();
+        names.extend(self.settings.configured());
+        // An earlier attempt may have used another restore point.
+        names.extend(namespaces_with_data(self.backups).await?);
+        // Reverse order sets the quota of a tenant after its namespaces have been restored.
+        Ok(names
+            .iter()
+            .rev()
+            .filter(|name| !name.is_system())
+            .map(|name| reconciler(name, "", name))
+            .collect())
+    }
+
+    /// Returns the access keys to restore, after checking that this cluster can verify them.
+    async fn access_keys(&self) -> Result<Vec<Event>, BackupError> {
+        if self.request.scope
+            != (RestoreScope::Cluster {
+                skip_access_keys: false,
+            })
+        {
+            return Ok(Vec::new());
+        }
+        let (mut keys, mut pages) = (Vec::new(), self.system_reconciler().wanted_pages());
+        while let Some(page) = pages.try_next().await? {
+            keys.extend(
+                page.into_iter()
+                    .filter(|event| access_key::is_key(&event.row.record)),
+            );
+        }
+        for key in &keys {
+            let (Some(id), Some(Value::Register(versions))) =
+                (access_key::id_of(&key.row.record), &key.value)
+            else {
+                continue;
+            };
+            let auth_key = self.backups.access.rules.auth_key.as_ref();
+            if !auth_key.is_some_and(|auth_key| {
+                versions
+                    .iter()
+                    .any(|(_, content)| auth_key.verify(id, &content.payload).is_ok())
+            }) {
+                return Err(BackupError::Rejected(format!(
+                    "access key {id} in the backup was signed with another auth.key, so nothing was changed: \
+                     install the original cluster's auth.key on all nodes, or pass --skip-access-keys"
+                )));
+            }
+        }
+        Ok(keys)
+    }
+
+    fn system_reconciler(&self) -> Reconciler<'_> {
+        let source = Selector {
+            namespace: Namespace::iam(),
+            prefix: String::new(),
+            record_type: None,
+        };
+        Reconciler {
+            restore: self,
+            source,
+            destination: Namespace::iam(),
+        }
+    }
+
+    async fn apply(
+        &self,
+        job: &Job,
+        reconcilers: &[Reconciler<'_>],
+        keys: Vec<Event>,
+    ) -> Result<(), BackupError> {
+        let (iam, is_closed) = (
+            &self.backups.jobs.iam,
+            self.request.is_whole_cluster() && !self.request.is_dry_run,
+        );
+        if is_closed {
+            // Clients may have written since the request.
+            self.request.clone().prepare(self.backups).await?;
+            iam.write_all(vec![RestoreState::write(job.id.0, true)]).await?;
+            self.wait_for_replication().await?;
+        }
+        for reconciler in reconcilers {
+            let [before, after] = self.settings_changes(reconciler, job);
+            self.configure(&reconciler.destination, before).await?;
+            if !reconciler.destination.is_whole_tenant() {
+                reconciler.run().await?;
+            }
+            self.configure(&reconciler.destination, after).await?;
+        }
+        if is_closed {
+            for key in keys {
+                self.system_reconciler().write(&key).await?;
+            }
+            self.progress
+                .start("waiting for the other regions to receive the data", 0);
+            self.wait_for_replication().await?;
+            iam.write_all(vec![RestoreState::write(job.id.0, false)]).await?;
+            self.move_homes().await;
+            self.wait_for_replication().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the settings to change before and after the data of a namespace is written. Quotas and
+    /// lifecycle rules come last, because they could reject or remove part of the data.
+    fn settings_changes(
+        &self,
+        Reconciler {
+            source, destination, ..
+        }: &Reconciler<'_>,
+        job: &Job,
+    ) -> [NamespaceChange; 2] {
+        let source = source.namespace.without_generation();
+        let wanted = self.settings.get(&source);
+        let live = self.backups.namespaces.get(destination);
+        let [mut before, mut after] = <[NamespaceChange; 2]>::default();
+        let home = wanted
+            .home_region
+            .filter(|_| live.home_region.is_none())
+            .map(|_| Some(self.backups.log.identity.region));
+        if self.request.restores_settings && self.settings.is_configured(&source) {
+            if !destination.is_whole_tenant() {
+                before.conflict_policy =
+                    Some(wanted.conflict_policy).filter(|policy| *policy != live.conflict_policy);
+                (before.home_region, before.writes_at_home) = (home, Some(wanted.writes_at_home));
+                after.default_consistency = Some(wanted.default_consistency);
+            }
+            (after.quota_records, after.quota_bytes) =
+                (wanted.quota.records.map(Some), wanted.quota.bytes.map(Some));
+            after.limit = wanted.limit.map(Some);
+        }
+        let Some(mut wanted) = wanted.bucket.map(Arc::unwrap_or_clone) else {
+            return [before, after];
+        };
+        // These documents name the original bucket, or would expose or expire a copy.
+        if source != *destination {
+            for name in [POLICY, ACL, LIFECYCLE, NOTIFICATION] {
+                wanted.documents.remove(name);
+            }
+        }
+        if let Some(rules) = wanted.documents.remove(LIFECYCLE)
+            && (self.request.restores_settings
+                || live.bucket.as_ref().is_none_or(|bucket| bucket.id == job.id.0))
+        {
+            let documents = [(LIFECYCLE.to_owned(), Some(rules))].into();
+            after.bucket = Some(Box::new(BucketChange::Change {
+                versioning: None,
+                documents,
+            }));
+        }
+        before.bucket = match live.bucket {
+            None => {
+                (before.home_region, before.claims_global_name) = (home, self.backups.global_bucket_names);
+                Some(BucketChange::Create(Bucket {
+                    id: job.id.0,
+                    changes: 0,
+                    ..wanted
+                }))
+            }
+            Some(live) if live.versioning == Versioning::Off && wanted.versioning != Versioning::Off => {
+                Some(BucketChange::Change {
+                    versioning: Some(wanted.versioning),
+                    documents: BTreeMap::new(),
+                })
+            }
+            Some(_) => None,
+        }
+        .map(Box::new);
+        [before, after]
+    }
+
+    async fn configure(&self, namespace: &Namespace, change: NamespaceChange) -> Result<(), RegionError> {
+        if self.request.is_dry_run || change == NamespaceChange::default() {
+            return Ok(());
+        }
+        execute(
+            self.backups,
+            Principal::Operator,
+            namespace,
+            Action::Configure(change, None),
+        )
+        .await
+        .map(drop)
+    }
+
+    /// Moves each home to the region of the same name, if the new cluster has one.
+    async fn move_homes(&self) {
+        let log = &self.backups.log;
+        for namespace in self.settings.configured() {
+            let home = self.settings.get(&namespace).home_region;
+            let home = home.filter(|home| *home != log.identity.region && log.peers.list().is_voter(home));
+            let change = NamespaceChange {
+                home_region: home.map(Some),
+                ..NamespaceChange::default()
+            };
+            if let Err(error) = self.configure(&namespace, change).await {
+                self.progress.count("warning", || {
+                    Some(format!("the home region of {namespace} was not moved: {error}"))
+                });
+            }
+        }
+    }
+
+    /// Waits until all other regions have the writes so far.
+    async fn wait_for_replication(&self) -> Result<(), RegionError> {
+        let log = &self.backups.log;
+        for (partition, written) in log.partitions.ids().zip(log.frontier().await?.position) {
+            while !log
+                .peers
+                .voters()
+                .iter()
+                .all(|peer| peer.watermark(partition).covers_all(&written))
+            {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Executes a read or write in the destination.
+    pub(super) async fn execute(
+        &self,
+        namespace: &Namespace,
+        action: Action,
+    ) -> Result<QueryResult, RegionError> {
+        // Only the store itself may use a closed cluster, and only clients may use another region.
+        let principal = if self.request.is_whole_cluster() {
+            Principal::Store
+        } else {
+            Principal::Operator
+        };
+        execute(self.backups, principal, namespace, action).await
+    }
+}
+
+/// Returns the manifest and the timestamp of the cut. If this cluster writes the backup, first waits
+/// for a recent time to be archived.
+async fn find_restore_point(
+    backups: &Backups,
+    job: &Job,
+    request: &RestoreRequest,
+    target: &Target,
+    progress: &Progress,
+) -> Result<(Manifest, Hlc), BackupError> {
+    let mut manifest = Manifest::load(target).await?;
+    let newest = manifest.header.timeline.newest();
+    // A later time could include the writes of an earlier attempt of this job.
+    let requested_at = Hlc::from_wall(job.requested_at);
+    let at = match request.point {
+        RestorePoint::EndOfLog if request.is_whole_cluster() => return Ok((manifest, END)),
+        RestorePoint::EndOfLog => return Ok((manifest, requested_at)),
+        RestorePoint::Newest => requested_at.min(newest.unwrap_or(END)),
+        RestorePoint::At(time) => Hlc::from_wall(time),
+    };
+    let may_be_archived =
+        backups.config(job.backup)?.region.is_some() && backups.namespaces.restore.check_complete().is_ok();
+    if Some(at) > newest && may_be_archived {
+        progress.start("archiving recent changes", 0);
+        let archiving = Box::pin(backups.submit(job.backup, JobKind::Create { snapshot: false })).await?;
+        let deadline = Instant::now() + 2 * RETRY_TIME;
+        while backups.jobs.get(archiving.id).await?.state == JobState::Running && Instant::now() < deadline {
+            sleep(RETRY_INTERVAL).await;
+        }
+        manifest = Manifest::load(target).await?;
+    }
+    if manifest.header.timeline.contains(at) {
+        return Ok((manifest, at));
+    }
+    let ranges: Vec<String> = manifest
+        .ranges()
+        .map(|(from, through)| format!("{from} to {through}"))
+        .collect();
+    Err(BackupError::Rejected(format!(
+        "the backup cannot be restored to that time, so nothing was changed: {}",
+        if ranges.is_empty() {
+            "it has no restore point yet".to_owned()
+        } else {
+            format!("use a time from {}", ranges.join(", or from "))
+        }
+    )))
+}
+
+/// Returns the scopes of the erasures that had not completed at `at`.
+fn erasures_after(store: &dyn Store, at: Hlc) -> Result<Vec<Scope>, BackupError> {
+    let mut parts: Vec<(ErasureId, Part)> = iam_values::all(store, erasure::PENDING_PREFIX)?;
+    parts.extend(iam_values::all(store, erasure::RECEIPT_PREFIX)?);
+    let scopes = parts.into_iter().filter_map(|(_, part)| match part {
+        Part::Job(job) => Some(job.scope),
+        Part::Receipt(receipt)
+            if receipt
+                .regions
+                .values()
+                .any(|completed_at| *completed_at > at.wall()) =>
+        {
+            Some(receipt.job.scope)
+        }
+        _ => None,
+    });
+    Ok(scopes.collect())
+}

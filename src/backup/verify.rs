@@ -1,0 +1,105 @@
+//! Reads a whole backup, and checks it against the Merkle roots in its manifest.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use crate::backup::batch::{self, BatchReader, Blob, INDEX, Staging, merkle_root, pack_name};
+use crate::backup::chunks::hash_of;
+use crate::backup::error::BackupError;
+use crate::backup::jobs::Progress;
+use crate::backup::manifest::Manifest;
+use crate::backup::target::Target;
+use crate::model::backup::{Batch, BatchKind};
+
+/// Maximum number of problems in the error message.
+const PROBLEMS_SHOWN_MAX: usize = 20;
+
+/// Verifies a backup and returns a summary. Remote batches are downloaded to `scratch` one at a time.
+///
+/// # Errors
+/// Names the files that are missing or corrupt.
+pub(crate) async fn verify(
+    target: &Target,
+    scratch: &Path,
+    progress: &Progress,
+) -> Result<String, BackupError> {
+    let manifest = Manifest::load(target).await?;
+    progress.start("verifying", manifest.size_bytes());
+    let (mut corrupt, mut stored, mut referenced) = (Vec::new(), HashSet::new(), HashSet::new());
+    for batch in &manifest.batches {
+        let reader = BatchReader::new(target, batch.id);
+        match verify_batch(&reader, batch, scratch, progress).await {
+            Ok(index) if batch.kind == BatchKind::Chunks => stored.extend(index.iter().filter_map(hash_of)),
+            Ok(_) => referenced.extend(reader.references().await?),
+            Err(error) if error.is_corruption() => corrupt.push((batch, error.to_string())),
+            Err(error) => return Err(error),
+        }
+    }
+    let current = Manifest::load(target).await?;
+    if corrupt.iter().any(|(batch, _)| !current.batches.contains(batch)) {
+        return Err(BackupError::Rejected(
+            "the backup was pruned during the verification: try again".to_owned(),
+        ));
+    }
+    let mut problems: Vec<String> = corrupt.into_iter().map(|(_, problem)| problem).collect();
+    let missing = referenced.difference(&stored).count();
+    if missing > 0 && problems.is_empty() {
+        problems.push(format!(
+            "{missing} chunks of object data were unavailable when they were archived: \
+             `atoll backup restore --dry-run` shows whether a restore point needs them"
+        ));
+    }
+    problems.extend(
+        Manifest::check_copy(target)
+            .await
+            .err()
+            .map(|error| error.to_string()),
+    );
+    if manifest.header.timeline.newest().is_none() {
+        problems.push("the first backup has not finished, so nothing is restorable yet".to_owned());
+    }
+    match problems.len() {
+        0 => Ok(format!("all {} batches are intact", manifest.batches.len())),
+        1 => Err(BackupError::Rejected(problems.concat())),
+        count => Err(BackupError::Rejected(format!(
+            "found {count} problems:\n{}",
+            problems[..count.min(PROBLEMS_SHOWN_MAX)].join("\n")
+        ))),
+    }
+}
+
+/// Opens every blob of a batch, checks the batch's root, and returns its index.
+async fn verify_batch(
+    reader: &BatchReader,
+    batch: &Batch,
+    scratch: &Path,
+    progress: &Progress,
+) -> Result<Vec<Blob>, BackupError> {
+    let (target, directory, index) = (&reader.target, batch::directory(batch.id), reader.index().await?);
+    let local = target.local_path(&directory);
+    let staging = local
+        .is_none()
+        .then(|| Staging::create(scratch, batch.id))
+        .transpose()?;
+    let packs = index
+        .chunk_by(|one, next| one.pack == next.pack)
+        .map(|blobs| (pack_name(blobs[0].pack), blobs.to_vec()));
+    let files: Vec<_> = packs.chain([(INDEX.to_owned(), Vec::new())]).collect();
+    for (name, blobs) in files {
+        let bytes = target.get(&reader.path(&name), None).await?;
+        reader.open(blobs, bytes.clone(), 0).await?;
+        progress.advance(bytes.len() as u64);
+        progress.add_bytes(bytes.len() as u64);
+        if let Some(staging) = &staging {
+            staging.write(&name, bytes).await?;
+        }
+    }
+    let path = staging.as_ref().map(|staging| staging.path.clone()).or(local);
+    if merkle_root(path.unwrap_or_default()).await? != batch.root {
+        return Err(target.corrupt(
+            &directory,
+            "a file was added or changed since the manifest recorded its Merkle root",
+        ));
+    }
+    Ok(index)
+}

@@ -1,0 +1,124 @@
+//! This node's view of the durable log consumers, which are the equivalent of PostgreSQL's
+//! replication slots (decision 0073).
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::catalog::iam_values;
+use crate::model::digest::DigestSum;
+use crate::model::hlc::WallTime;
+use crate::model::ids::PartitionId;
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::ports::store::Store;
+use crate::storage::partition::{LogTail, NextEntry, ReadError};
+use crate::topology::partition_table::{PartitionTable, PartitionView};
+use crate::wire::consumer::{self, Consumer, ConsumerId};
+
+/// The progress of a consumer in the partitions on this node.
+#[derive(Debug, Clone)]
+pub(crate) struct ConsumerStatus {
+    pub(crate) id: ConsumerId,
+    pub(crate) updated_at: WallTime,
+    /// Estimated size of the log entries that are retained for the consumer.
+    pub(crate) retained_bytes: u64,
+    /// Whether changes that the consumer has not read are no longer in the log.
+    pub(crate) is_invalidated: bool,
+}
+
+/// Reads and caches the consumer records. Methods that return a `Result` block on disk I/O.
+pub struct ConsumerCatalog {
+    store: Arc<dyn Store>,
+    partitions: Arc<PartitionTable>,
+    /// The consumers, and the digest of the system partition at which they were read.
+    cache: Mutex<(DigestSum, Arc<[Consumer]>)>,
+    /// The result of the last [`Self::refresh_statuses`].
+    statuses: Mutex<Vec<ConsumerStatus>>,
+}
+
+impl ConsumerCatalog {
+    pub(crate) fn new(store: Arc<dyn Store>, partitions: Arc<PartitionTable>) -> Self {
+        Self {
+            store,
+            partitions,
+            cache: Mutex::default(),
+            statuses: Mutex::default(),
+        }
+    }
+
+    /// Returns all consumers, sorted by ID.
+    pub(crate) fn all(&self) -> Result<Arc<[Consumer]>, ReadError> {
+        let digest = self.partitions.read(SYSTEM_PARTITION, |view| view.digest_root);
+        let (cached_at, mut consumers) = self.cache.lock().clone();
+        if cached_at != digest {
+            consumers = iam_values::all(self.store.as_ref(), consumer::PREFIX)?.into();
+            *self.cache.lock() = (digest, Arc::clone(&consumers));
+        }
+        Ok(consumers)
+    }
+
+    pub(crate) fn get(&self, id: &ConsumerId) -> Result<Option<Consumer>, ReadError> {
+        let found = iam_values::get::<Consumer>(self.store.as_ref(), &id.key())?;
+        Ok(found.filter(|found| found.cursor.position.len() == self.partitions.ids().count()))
+    }
+
+    /// Returns the time until which change feeds count as being in use.
+    pub(crate) fn feed_lease(&self) -> Result<WallTime, ReadError> {
+        Ok(iam_values::get(self.store.as_ref(), consumer::FEED_LEASE)?.unwrap_or_default())
+    }
+
+    /// Returns the first entry of a partition's log that a consumer has not read.
+    pub(crate) fn next_entry(
+        &self,
+        consumer: &Consumer,
+        partition: PartitionId,
+        view: &PartitionView,
+    ) -> Result<NextEntry, ReadError> {
+        let Some(position) = consumer.cursor.position.get(usize::from(partition.0)) else {
+            return Ok(NextEntry::Gap);
+        };
+        let (store, applied) = (self.store.as_ref(), &view.vector);
+        LogTail {
+            store,
+            partition,
+            applied,
+        }
+        .next_entry(&view.lineage.expand(position))
+    }
+
+    pub(crate) fn status(&self, consumer: &Consumer) -> Result<ConsumerStatus, ReadError> {
+        let (mut retained_bytes, mut is_invalidated) = (0, false);
+        for partition in self.partitions.ids() {
+            let view = self.partitions.view(partition);
+            let end = view.applied_index.next().0;
+            let entry_bytes = view.log_bytes / end.saturating_sub(view.first_index.0).max(1);
+            match self.next_entry(consumer, partition, &view)? {
+                NextEntry::At(index) => retained_bytes += end.saturating_sub(index.0) * entry_bytes,
+                NextEntry::Gap => is_invalidated = true,
+                NextEntry::End => {}
+            }
+        }
+        Ok(ConsumerStatus {
+            id: consumer.id.clone(),
+            updated_at: consumer.updated_at,
+            retained_bytes,
+            is_invalidated,
+        })
+    }
+
+    /// Recomputes the result of [`Self::statuses`].
+    pub(crate) fn refresh_statuses(&self) -> Result<(), ReadError> {
+        let statuses = self
+            .all()?
+            .iter()
+            .map(|consumer| self.status(consumer))
+            .collect::<Result<_, _>>()?;
+        *self.statuses.lock() = statuses;
+        Ok(())
+    }
+
+    /// Returns the statuses of all consumers as of a few seconds ago.
+    pub(crate) fn statuses(&self) -> Vec<ConsumerStatus> {
+        self.statuses.lock().clone()
+    }
+}

@@ -1,0 +1,117 @@
+//! Typed values in `_iam` registers, which hold the state of erasures, consumers, backup jobs and
+//! dead letters. Reads use the local replica of the system partition.
+
+use std::ops::ControlFlow;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::model::change::Content;
+use crate::model::ids::{Key, Namespace};
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::record::{RecordId, RecordType};
+use crate::model::request::{Operation, Precondition, WriteRequest};
+use crate::model::rows::{RegisterRow, Row};
+use crate::model::workspace::RowSource as _;
+use crate::ports::store::{Family, Store};
+use crate::storage::partition::{ReadError, StoredRows, scan};
+use crate::wire::codec::{self, DecodeError};
+use crate::wire::keys::names::{Listing, NameKey};
+use crate::wire::keys::row::KeyRange;
+
+const FORMAT: u8 = 1;
+
+/// Returns the write that stores `value` under `key`.
+pub(crate) fn put(key: &str, value: &impl Serialize) -> WriteRequest {
+    let content = Content {
+        content_type: "application/octet-stream".to_owned(),
+        payload: codec::encode_versioned(FORMAT, value).into(),
+        expires_at: None,
+    };
+    write(
+        key,
+        Operation::PutRegister {
+            content,
+            context: None,
+        },
+    )
+}
+
+/// Returns the write that deletes `key`.
+pub(crate) fn delete(key: &str) -> WriteRequest {
+    write(key, Operation::DeleteRegister { context: None })
+}
+
+fn write(key: &str, operation: Operation) -> WriteRequest {
+    let key = Key::new(key).expect("system keys consist of short names");
+    WriteRequest::new(Namespace::iam(), key, Precondition::None, operation)
+}
+
+pub(crate) fn get<T: DeserializeOwned>(store: &dyn Store, key: &str) -> Result<Option<T>, ReadError> {
+    let Ok(key) = Key::new(key) else { return Ok(None) };
+    let id = RecordId::new(Namespace::iam(), RecordType::Register, key).row();
+    let Some(Row::Register(row)) = (StoredRows {
+        store,
+        partition: SYSTEM_PARTITION,
+    })
+    .row(&id)?
+    else {
+        return Ok(None);
+    };
+    Ok(decode(&row)?)
+}
+
+/// Decodes the value in a row. Of several concurrent values, returns the newest.
+pub(crate) fn decode<T: DeserializeOwned>(row: &RegisterRow) -> Result<Option<T>, DecodeError> {
+    let newest = row
+        .versions()
+        .iter()
+        .rev()
+        .find_map(|version| version.content.as_ref());
+    let decoded = newest.map(|content| codec::decode_versioned("a system record", FORMAT, &content.payload));
+    decoded.transpose()
+}
+
+/// Reads up to `limit` values that match `filter` and whose keys start with `prefix` and follow
+/// `after`, in key order.
+pub(crate) fn page<T: DeserializeOwned>(
+    store: &dyn Store,
+    (prefix, after): (&str, Option<&str>),
+    limit: usize,
+    filter: impl Fn(&T) -> bool,
+) -> Result<Vec<T>, ReadError> {
+    let mut values = Vec::new();
+    scan(store, Family::Names, &range(prefix, after), |key, _| {
+        values.extend(get(store, NameKey::decode(key)?.0.key.as_str())?.filter(&filter));
+        Ok(match values.len() < limit {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        })
+    })?;
+    Ok(values)
+}
+
+/// Reads all values whose keys start with `prefix`, in key order.
+pub(crate) fn all<T: DeserializeOwned>(store: &dyn Store, prefix: &str) -> Result<Vec<T>, ReadError> {
+    page(store, (prefix, None), usize::MAX, |_| true)
+}
+
+/// Counts the keys that start with `prefix`.
+pub(crate) fn count(store: &dyn Store, prefix: &str) -> Result<usize, ReadError> {
+    let mut count = 0;
+    scan(store, Family::Names, &range(prefix, None), |_, _| {
+        count += 1;
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(count)
+}
+
+fn range(prefix: &str, after: Option<&str>) -> KeyRange {
+    NameKey::range(&Listing {
+        namespace: &Namespace::iam(),
+        record_type: RecordType::Register,
+        is_hidden: false,
+        prefix,
+        after,
+    })
+}

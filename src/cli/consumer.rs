@@ -1,0 +1,71 @@
+//! `atoll consumer`: lists and deletes durable log consumers.
+
+use clap::Subcommand;
+use indicatif::HumanBytes;
+
+use crate::api::v1::cluster::consumers::Consumers;
+use crate::cli::client::{Request, RequestPath};
+use crate::cli::client_command::Context;
+use crate::cli::error::{CliError, Outcome};
+use crate::cli::text;
+use crate::model::ids::Namespace;
+
+/// Subcommands of `consumer`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ConsumerCommand {
+    /// List the backups, sinks and named feed consumers for which logs are retained
+    List {
+        /// List only the named consumers of this namespace, which needs no admin key
+        #[arg(long)]
+        namespace: Option<Namespace>,
+    },
+    /// Delete a consumer, which releases the log entries that it has not read
+    Delete {
+        /// Name of the consumer, as `atoll consumer list` shows it
+        name: String,
+        /// The namespace, if it was passed to `atoll consumer list`
+        #[arg(long)]
+        namespace: Option<Namespace>,
+    },
+}
+
+/// Runs `consumer`.
+pub(crate) async fn run(command: ConsumerCommand, context: &mut Context) -> Result<Outcome, CliError> {
+    let client = context.connection.client()?;
+    let (ConsumerCommand::List { namespace } | ConsumerCommand::Delete { namespace, .. }) = &command;
+    let path = match namespace {
+        Some(namespace) => RequestPath::new("/v1/data")
+            .segment(namespace.as_str())?
+            .segment("consumers")?,
+        None => RequestPath::new("/v1/cluster/consumers"),
+    };
+    if let ConsumerCommand::Delete { name, .. } = &command {
+        client.delete_consumer(path.segment(name)?).await?;
+        context.show(
+            &serde_json::json!({ "deleted": name }),
+            &format!("deleted consumer {name}"),
+        )?;
+        return Ok(Outcome::Success);
+    }
+    let list: Consumers = client.send_json(Request::get(path), "list the consumers").await?;
+    let rows = list.consumers.iter().map(|consumer| {
+        let retained = consumer
+            .retained_bytes
+            .map_or("-".to_owned(), |bytes| HumanBytes(bytes).to_string());
+        [
+            consumer.name.clone(),
+            consumer.state.clone(),
+            consumer.updated_at.clone(),
+            retained,
+        ]
+    });
+    context.show(
+        &list,
+        &text::columns(
+            ["consumer", "state", "updated", "retained log"],
+            rows,
+            "no consumers",
+        ),
+    )?;
+    Ok(Outcome::Success)
+}

@@ -1,0 +1,182 @@
+//! `atoll watch`: prints the change feed of a namespace.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use crate::cli::client::feed::rejection;
+use crate::cli::client::{Client, RequestPath};
+use crate::cli::client_command::Context;
+use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::{args, backoff, text};
+use crate::model::ids::{ConsumerName, Namespace};
+
+const VALUE_CHARS_MAX: usize = 120;
+/// Minimum interval between updates of a named consumer.
+const STORE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between updates of a named consumer whose namespace does not change.
+const IDLE_STORE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Arguments of `watch`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  atoll watch shop --prefix cart/
+  atoll watch shop --from 10m --no-follow
+  atoll watch shop --from snapshot --consumer indexer --json
+The command reconnects after failures, to each --endpoint in turn. Events can repeat after that.")]
+pub(crate) struct WatchArgs {
+    /// Namespace or bucket
+    namespace: Namespace,
+    /// Show only keys with this prefix
+    #[arg(long)]
+    prefix: Option<String>,
+    /// Show only records of this type
+    #[arg(long, value_parser = ["register", "counter", "set", "map", "flag", "object"])]
+    r#type: Option<String>,
+    /// Start from `now`, a `snapshot` of all records, a UTC time, or a duration ago such as `10m`
+    #[arg(long, value_name = "START", default_value = "now", value_parser = args::absolute_time)]
+    from: String,
+    /// Resume from the cursor of a checkpoint, which --json prints
+    #[arg(long, conflicts_with_all = ["from", "consumer"])]
+    cursor: Option<String>,
+    /// Store the position in the cluster under this name, and resume from there if it exists
+    #[arg(long, value_name = "NAME")]
+    consumer: Option<ConsumerName>,
+    /// Exit after the changes that exist now
+    #[arg(long)]
+    no_follow: bool,
+}
+
+/// The fields that determine how a line is handled.
+#[derive(Deserialize)]
+struct Line {
+    cursor: Option<String>,
+    /// Set for an error.
+    status: Option<u16>,
+}
+
+/// Runs `watch`.
+pub(crate) async fn run(mut args: WatchArgs, context: &mut Context) -> Result<Outcome, CliError> {
+    let (nodes, mut has_connected, mut failures) = (context.connection.nodes(), false, 0);
+    for node in nodes.iter().cycle() {
+        let (client, cursor) = (
+            Client::new(node.clone(), &context.connection.options)?,
+            args.cursor.clone(),
+        );
+        let result = follow(&client, &mut args, &mut has_connected, context).await;
+        failures = if args.cursor == cursor { failures + 1 } else { 0 };
+        match result {
+            Ok(()) if args.no_follow => break,
+            Ok(()) => {}
+            Err(CliError::Client(error))
+                if error.is_temporary() && (has_connected || failures < nodes.len() as u32) =>
+            {
+                note(&format!("atoll: {error}; reconnecting"));
+            }
+            Err(error) => return Err(error),
+        }
+        sleep(backoff::delay(failures + 1, None, backoff::jitter())).await;
+    }
+    Ok(Outcome::Success)
+}
+
+/// Prints one response, and keeps `args.cursor` at its last checkpoint.
+async fn follow(
+    client: &Client,
+    args: &mut WatchArgs,
+    has_connected: &mut bool,
+    context: &mut Context,
+) -> Result<(), CliError> {
+    let namespace = RequestPath::new("/v1/data").segment(args.namespace.as_str())?;
+    let consumer = args
+        .consumer
+        .map(|name| namespace.clone().segment("consumers")?.segment(name.as_str()))
+        .transpose()?;
+    let path = namespace
+        .segment("changes")?
+        .query("heartbeat_ms", "3000")
+        .query_optional("prefix", args.prefix.as_deref())
+        .query_optional("type", args.r#type.as_deref())
+        .query_optional("follow", args.no_follow.then_some("false"));
+    let mut response = match (&args.cursor, args.consumer) {
+        (Some(cursor), _) => client.open_feed(path.query("cursor", cursor)).await?,
+        (None, None) => client.open_feed(path.query("from", &args.from)).await?,
+        (None, Some(name)) => match client
+            .open_feed(path.clone().query("consumer", name.as_str()))
+            .await
+        {
+            Err(error) if error.is_not_found() => client.open_feed(path.query("from", &args.from)).await?,
+            opened => opened?,
+        },
+    };
+    *has_connected = true;
+    let (mut stored_at, mut interval) = (None, IDLE_STORE_INTERVAL);
+    while let Some(lines) = response.next_lines().await? {
+        for line in lines.lines() {
+            let parsed = serde_json::from_str(line)
+                .map_err(|error| CliError::Input(format!("the feed has an invalid line: {error}")));
+            let Line { cursor, status } = parsed?;
+            match (status, context.connection.json) {
+                (Some(status), _) => return Err(rejection(status, line.as_bytes()).into()),
+                (None, true) => context.output.raw_line(&text::json_line(line))?,
+                (None, false) if cursor.is_none() => context.output.line(&text::escape(&describe(line)))?,
+                (None, false) => {}
+            }
+            let Some(cursor) = cursor else {
+                interval = STORE_INTERVAL;
+                continue;
+            };
+            context.output.flush()?;
+            args.cursor = Some(cursor.clone());
+            if let Some(consumer) = consumer
+                .clone()
+                .filter(|_| args.no_follow || stored_at.is_none_or(|at: Instant| at.elapsed() >= interval))
+            {
+                client.store_cursor(consumer, cursor).await?;
+                (stored_at, interval) = (Some(Instant::now()), IDLE_STORE_INTERVAL);
+            }
+        }
+        context.output.flush()?;
+    }
+    Ok(())
+}
+
+/// Formats a change event for people.
+fn describe(line: &str) -> String {
+    let event: Value = serde_json::from_str(line).unwrap_or_default();
+    let field = |name: &str| event[name].as_str().map(str::to_owned);
+    let part = field("member")
+        .or(field("field"))
+        .or(field("version_id").filter(|id| id != "null"));
+    let value = match (event.get("value"), event.get("object")) {
+        (Some(Value::String(value)), _) => {
+            Some(format!("= {}", text::preview(value.as_bytes(), VALUE_CHARS_MAX)))
+        }
+        (Some(value), _) => Some(format!(
+            "= {}",
+            text::preview_json(value.to_string().as_bytes(), VALUE_CHARS_MAX)
+        )),
+        (_, Some(object)) if object["delete_marker"] == true => Some("(delete marker)".to_owned()),
+        (_, Some(object)) => Some(format!("({} bytes)", object["size"])),
+        _ => field("value_base64").map(|_| "(binary)".to_owned()),
+    };
+    let source = field("time").or(Some("snapshot".to_owned()));
+    let (part, conflict) = (
+        part.map(|part| format!("[{part}]")),
+        field("conflict").map(|outcome| format!("(conflict: {outcome})")),
+    );
+    let words = [
+        source,
+        field("region"),
+        field("op"),
+        field("type"),
+        field("key"),
+        part,
+        value,
+        conflict,
+    ];
+    words.into_iter().flatten().collect::<Vec<_>>().join(" ")
+}

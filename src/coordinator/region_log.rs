@@ -1,0 +1,228 @@
+//! Reads the logs of all partitions in the region, on whichever nodes store them. Change feeds, sinks
+//! and backups share this component (decision 0073).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::coordinator::execution::POLL_INTERVAL;
+use crate::coordinator::replicas::Replicas;
+use crate::model::errors::RegionError;
+use crate::model::feed::Position;
+use crate::model::hlc::Hlc;
+use crate::model::ids::PartitionId;
+use crate::model::partition_set::PartitionScope;
+use crate::model::region_list::MemberState;
+use crate::model::tick::Tick;
+use crate::partition::events;
+use crate::partition::reading::Reader;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::region::{CallKind, Router};
+use crate::storage::Database;
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::{PartitionTable, PartitionView};
+use crate::topology::peer_regions::PeerRegions;
+use crate::wire::log_requests::{LogEnd, LogPage, LogRequest};
+use crate::wire::requests::{PeerRequest, decode_response};
+
+/// Time for which a read is retried, which allows for a leader election.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The ends of all logs in the region.
+#[derive(Debug)]
+pub(crate) struct Frontier {
+    /// Covers every write that the region had acknowledged when the frontier was requested.
+    pub(crate) position: Position,
+    /// The position covers every change, from any region, up to this timestamp.
+    pub(crate) resolved: Hlc,
+    /// The highest timestamp that the position covers.
+    pub(crate) latest: Hlc,
+}
+
+impl Frontier {
+    pub(crate) fn is_covered_by(&self, position: &Position) -> bool {
+        position
+            .iter()
+            .zip(&self.position)
+            .all(|(read, end)| read.covers_all(end))
+    }
+}
+
+/// Routes the reads of log consumers, and serves those of the other nodes.
+pub(crate) struct RegionLog {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) database: Database,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) replicas: Arc<Replicas>,
+    /// `None` in a single-node region.
+    pub(crate) router: Option<Arc<Router>>,
+    pub(crate) max_clock_drift: Duration,
+}
+
+impl RegionLog {
+    /// Executes a request on the local replica if there is a usable one, and otherwise on the leader.
+    pub(crate) async fn request(
+        &self,
+        partition: PartitionId,
+        request: LogRequest,
+    ) -> Result<LogPage, RegionError> {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let attempt = async {
+                match (self.serve(partition, request.clone()).await, &self.router) {
+                    (Err(error), Some(router)) => match router.leader_of(partition).await? {
+                        leader if leader == self.identity.node => Err(error),
+                        leader => {
+                            let request = PeerRequest::Log(partition, Box::new(request.clone())).encode();
+                            let response = router.call(leader, CallKind::AnyReplica, request, TIMEOUT).await;
+                            decode_response(
+                                &response.map_err(|error| RegionError::unavailable(error.to_string()))?,
+                            )?
+                        }
+                    },
+                    (result, _) => result,
+                }
+            };
+            match timeout_at(deadline, Box::pin(attempt)).await {
+                Ok(Err(_)) if Instant::now() + 2 * POLL_INTERVAL < deadline => sleep(POLL_INTERVAL).await,
+                Ok(result) => return result,
+                Err(_) => return Err(unavailable(partition)),
+            }
+        }
+    }
+
+    /// Executes a request on the local replica.
+    pub(super) async fn serve(
+        &self,
+        partition: PartitionId,
+        request: LogRequest,
+    ) -> Result<LogPage, RegionError> {
+        let generation = self
+            .usable_replica(partition)
+            .ok_or_else(|| unavailable(partition))?;
+        // A read of a lagging replica only returns less. The other requests would be wrong.
+        if !matches!(request, LogRequest::Read(..)) {
+            self.replicas
+                .catch_up_with_region(PartitionScope::Partition(partition))
+                .await?;
+        }
+        let now = self.clock.now();
+        let reading = self.database.run(move |store| {
+            events::serve(
+                &Reader {
+                    store,
+                    partition,
+                    now,
+                },
+                &request,
+            )
+        });
+        let page = reading.await?;
+        match self.usable_replica(partition) == Some(generation) {
+            true => page,
+            false => Err(unavailable(partition)),
+        }
+    }
+
+    /// Returns the generation of the local replica, or `None` if the replica cannot be read.
+    pub(crate) fn usable_replica(&self, partition: PartitionId) -> Option<u64> {
+        let is_running = partition.0 < self.identity.partitions.get()
+            && self.partitions.read(partition, |view| view.stopped.is_none());
+        is_running.then(|| self.groups.replica_generation(partition))?
+    }
+
+    /// Collects the end of every log from its leader.
+    pub(crate) async fn frontier(&self) -> Result<Frontier, RegionError> {
+        let (deadline, mut ends) = (Instant::now() + TIMEOUT, BTreeMap::new());
+        let missing = |ends: &BTreeMap<_, _>| {
+            self.partitions
+                .ids()
+                .find(|partition| !ends.contains_key(partition))
+        };
+        loop {
+            ends.extend(self.log_ends());
+            let mut calls = FuturesUnordered::new();
+            if let Some(router) = &self.router {
+                for node in router.reachable_peers() {
+                    calls.push(router.call(
+                        node,
+                        CallKind::AnyReplica,
+                        PeerRequest::LogEnds.encode(),
+                        TIMEOUT,
+                    ));
+                }
+            }
+            while missing(&ends).is_some()
+                && let Some(response) = calls.next().await
+            {
+                let reported = response
+                    .ok()
+                    .and_then(|response| decode_response::<Vec<(PartitionId, LogEnd)>>(&response).ok());
+                ends.extend(reported.into_iter().flatten());
+            }
+            match missing(&ends) {
+                None => break,
+                Some(partition) if Instant::now() >= deadline => return Err(unavailable(partition)),
+                Some(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+        Ok(Frontier {
+            resolved: ends.values().map(|end| end.resolved).min().unwrap_or_default(),
+            latest: ends.values().map(|end| end.latest).max().unwrap_or_default(),
+            position: ends
+                .into_values()
+                .take(self.partitions.ids().count())
+                .map(|end| end.vector)
+                .collect(),
+        })
+    }
+
+    /// Returns the end of the log of each partition that this node leads.
+    ///
+    /// A closed timestamp advances only when its region writes. For an idle region, the resolved
+    /// timestamp instead relies on the bound on clock drift.
+    pub(super) fn log_ends(&self) -> Vec<(PartitionId, LogEnd)> {
+        let (now, tick, list) = (self.clock.earlier_time(), self.clock.tick(), self.peers.list());
+        let before =
+            |idle_at: Tick| Hlc::from_wall(now.minus(tick.duration_since(idle_at) + self.max_clock_drift));
+        let writers = list
+            .entries()
+            .iter()
+            .filter(|entry| !matches!(entry.state, MemberState::Joining | MemberState::Removed));
+        let end_of = |view: &PartitionView| {
+            let resolved = writers.clone().map(|entry| {
+                let idle_at = match entry.id == self.identity.region {
+                    true => (!view.has_pending_timestamps).then_some(tick),
+                    false => view.coverage.idle_as_of(entry.id),
+                };
+                view.applied_through(entry.id)
+                    .max(idle_at.map(before).unwrap_or_default())
+            });
+            LogEnd {
+                vector: view.vector.clone(),
+                resolved: resolved.min().unwrap_or_default(),
+                latest: view.timestamps.values().copied().max().unwrap_or_default(),
+            }
+        };
+        let led = self
+            .partitions
+            .ids()
+            .filter(|partition| self.groups.leads_by_lease(*partition));
+        led.map(|partition| (partition, self.partitions.read(partition, end_of)))
+            .collect()
+    }
+}
+
+fn unavailable(partition: PartitionId) -> RegionError {
+    RegionError::unavailable(format!(
+        "partition {partition} is resyncing or has no leader in this region: try again, or use another region"
+    ))
+}

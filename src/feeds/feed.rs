@@ -1,0 +1,292 @@
+//! One open change feed.
+//!
+//! An initial snapshot needs no consistent view. The feed fixes its position first, scans the rows,
+//! and then delivers every change after that position, some of which the scan already reflects.
+
+use std::borrow::Cow;
+use std::cmp::Ordering;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::coordinator::region_log::Frontier;
+use crate::feeds::json::Checkpoint;
+use crate::feeds::service::Feeds;
+use crate::model::errors::RegionError;
+use crate::model::feed::{Cursor, Event, Selector};
+use crate::model::hlc::{Hlc, WallTime};
+use crate::model::ids::{PartitionId, ReplicaId};
+use crate::model::vector::Dot;
+use crate::ports::clock::Clock as _;
+use crate::topology::log_watchers::Watch;
+use crate::wire::log_requests::{LogFilter, LogPage, LogRequest};
+
+/// Time for which all regions must report that they do not have a change before it counts as lost.
+/// It exceeds the time that a restarted region needs to recover its Raft logs.
+const LOSS_CONFIRMATION_TIME: Duration = Duration::from_secs(15);
+
+/// The point at which a feed starts.
+#[derive(Debug)]
+pub(crate) enum Start {
+    Now,
+    /// The current values of all rows, followed by all later changes.
+    Snapshot,
+    Time(WallTime),
+    Cursor(Cursor),
+}
+
+/// A reader of the changes to one namespace.
+pub(crate) struct Feed {
+    feeds: Arc<Feeds>,
+    selector: Selector,
+    cursor: Cursor,
+    watch: Watch,
+    last_read: PartitionId,
+    /// For each partition, the generation of the local replica whose log was last read to its end.
+    read_locally: Vec<Option<u64>>,
+    /// The storage key at which the snapshot of the current partition continues.
+    scan_key: Bytes,
+    /// The ends of the logs when the feed was opened.
+    opened_at: Arc<Frontier>,
+    /// The frontier whose timestamp is resolved next.
+    target: Arc<Frontier>,
+    resolved: Hlc,
+    /// Time since which no region has had one of the cursor's unconfirmed changes.
+    missing_since: Option<Instant>,
+}
+
+impl Feed {
+    /// Opens a feed. The namespace in `selector` needs no generation.
+    ///
+    /// # Errors
+    /// Fails with [`RegionError::CursorExpired`] if the log does not reach back to `start`.
+    pub(crate) async fn open(
+        feeds: &Arc<Feeds>,
+        mut selector: Selector,
+        start: Start,
+    ) -> Result<Self, RegionError> {
+        let log = &feeds.log;
+        log.replicas
+            .catch_up_with_configuration(&selector.namespace)
+            .await?;
+        // A feed also works in a region that cannot write, with the history that happens to exist.
+        let _ = feeds.renew_lease().await;
+        selector.namespace = feeds.namespaces.stored_name(&selector.namespace);
+        let watch = log.partitions.watchers.watch(Some(selector.namespace.clone()));
+        log.partitions.ids().for_each(|partition| watch.mark(partition));
+        let (started_at, frontier) = (log.clock.now(), Arc::new(log.frontier().await?));
+        let mut feed = Self {
+            feeds: Arc::clone(feeds),
+            cursor: Cursor {
+                position: frontier.position.clone(),
+                generation: selector.namespace.generation(),
+                started_at,
+                ..Cursor::default()
+            },
+            selector,
+            watch,
+            last_read: PartitionId(0),
+            read_locally: vec![None; frontier.position.len()],
+            scan_key: Bytes::new(),
+            target: Arc::clone(&frontier),
+            opened_at: frontier,
+            resolved: Hlc::ZERO,
+            missing_since: None,
+        };
+        match start {
+            Start::Now => {}
+            Start::Snapshot => feed.cursor.snapshot_from = Some(PartitionId(0)),
+            Start::Time(time) => feed.seek(time).await?,
+            Start::Cursor(cursor) => feed.resume(cursor).await?,
+        }
+        feed.check_namespace()?;
+        Ok(feed)
+    }
+
+    async fn seek(&mut self, time: WallTime) -> Result<(), RegionError> {
+        self.cursor.started_at = time;
+        for partition in self.feeds.log.partitions.ids() {
+            let page = self
+                .request(partition, LogRequest::Seek(Hlc::from_wall(time).max(Hlc(1))))
+                .await?;
+            self.cursor.position[usize::from(partition.0)] = page.position;
+        }
+        Ok(())
+    }
+
+    async fn resume(&mut self, cursor: Cursor) -> Result<(), RegionError> {
+        self.cursor = cursor;
+        for (index, partition) in self.feeds.log.partitions.ids().enumerate() {
+            let position = self.cursor.position[index].clone();
+            let absent = position
+                .iter()
+                .filter(|dot| !self.opened_at.position[index].covers(dot));
+            self.cursor.unconfirmed.extend(absent.map(|dot| (partition, dot)));
+            self.cursor.position[index] = self
+                .request(partition, LogRequest::Rewind(position))
+                .await?
+                .position;
+        }
+        Ok(())
+    }
+
+    async fn request(&self, partition: PartitionId, request: LogRequest) -> Result<LogPage, RegionError> {
+        let page = self.feeds.log.request(partition, request).await?;
+        let reason = if page.has_gap {
+            "the log in this region does not reach back to the position of the feed"
+        } else if page.repaired_at > self.cursor.started_at {
+            "this region has repaired rows since the feed started, and repairs are not in the log"
+        } else {
+            return Ok(page);
+        };
+        Err(RegionError::CursorExpired(reason.to_owned()))
+    }
+
+    /// Checks that this region still serves the generation of the namespace that the feed follows.
+    fn check_namespace(&self) -> Result<(), RegionError> {
+        let Feeds { namespaces, log, .. } = &*self.feeds;
+        namespaces.restore.check_complete()?;
+        if let Some(reason) = log.peers.list().exclusion(&log.identity.region) {
+            return Err(RegionError::unavailable(reason));
+        }
+        let current = namespaces.generations(|generations| generations.current(&self.selector.namespace));
+        match self.cursor.generation.cmp(&current) {
+            Ordering::Less => Err(RegionError::CursorExpired("the namespace was dropped".to_owned())),
+            Ordering::Equal if current == self.selector.namespace.generation() => Ok(()),
+            _ => Err(RegionError::unavailable(
+                "this region has not received the latest drop of the namespace: try again",
+            )),
+        }
+    }
+
+    /// Returns whether the feed has returned all changes that existed when it was opened.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.cursor.snapshot_from.is_none() && self.opened_at.is_covered_by(&self.cursor.position)
+    }
+
+    /// Waits until [`Self::read`] may return events. Safe to cancel.
+    pub(crate) async fn changed(&self) {
+        if self.cursor.snapshot_from.is_none() {
+            self.watch.changed().await;
+        }
+    }
+
+    /// Returns the next events of one partition, which may be none. The feed must not be used after
+    /// an error or a cancellation.
+    pub(crate) async fn read(&mut self) -> Result<Vec<Event>, RegionError> {
+        self.check_namespace()?;
+        let log = &self.feeds.log;
+        if let Some(partition) = self.cursor.snapshot_from {
+            let page = self
+                .request(
+                    partition,
+                    LogRequest::Scan(self.selector.clone(), self.scan_key.clone()),
+                )
+                .await?;
+            if page.next_key.is_none() {
+                self.cursor.snapshot_from = log.partitions.ids().find(|next| *next > partition);
+            }
+            self.scan_key = page.next_key.unwrap_or_default();
+            return Ok(page.events);
+        }
+        let Some(partition) = self.watch.take_after(self.last_read) else {
+            return Ok(Vec::new());
+        };
+        let (index, replica) = (usize::from(partition.0), log.usable_replica(partition));
+        let filter = LogFilter::Events(self.selector.clone());
+        let page = self
+            .request(
+                partition,
+                LogRequest::Read(self.cursor.position[index].clone(), filter),
+            )
+            .await?;
+        if !page.is_last {
+            self.watch.mark(partition);
+        }
+        (
+            self.cursor.position[index],
+            self.read_locally[index],
+            self.last_read,
+        ) = (page.position, replica, partition);
+        Ok(page.events)
+    }
+
+    /// Returns the cursor after the events that were read so far.
+    pub(crate) fn checkpoint(&mut self) -> Result<Checkpoint, RegionError> {
+        self.check_namespace()?;
+        self.skip_unrelated_changes();
+        self.check_unconfirmed()?;
+        let is_snapshot = self.cursor.snapshot_from.is_some();
+        let latest = self.feeds.frontier.lock().clone();
+        // A busy feed may never cover the latest frontier, so it keeps its target until it does.
+        for _ in 0..2 {
+            if !is_snapshot && self.target.is_covered_by(&self.cursor.position) {
+                self.resolved = self.resolved.max(self.target.resolved);
+                self.target = Arc::clone(latest.as_ref().unwrap_or(&self.target));
+            }
+        }
+        Ok(Checkpoint::new(self.encode_cursor(), self.resolved, is_snapshot))
+    }
+
+    /// Advances past the changes to other namespaces without reading them.
+    fn skip_unrelated_changes(&mut self) {
+        let log = &self.feeds.log;
+        for (index, partition) in log.partitions.ids().enumerate() {
+            let (position, replica) = (&mut self.cursor.position[index], self.read_locally[index]);
+            if replica.is_some() && replica == log.groups.replica_generation(partition) {
+                log.partitions.read(partition, |view| {
+                    if view.vector != *position && !self.watch.is_marked(partition) {
+                        position.merge(&view.vector);
+                    }
+                });
+            } else if !position.covers_all(&self.target.position[index]) {
+                self.watch.mark(partition);
+            }
+        }
+    }
+
+    /// Fails if the consumer has received a change that no region has anymore.
+    fn check_unconfirmed(&mut self) -> Result<(), RegionError> {
+        let Cursor {
+            position,
+            unconfirmed,
+            ..
+        } = &mut self.cursor;
+        unconfirmed.retain(|(partition, dot)| !position[usize::from(partition.0)].covers(dot));
+        let is_missing = |(partition, dot): &(PartitionId, Dot)| {
+            let mut reports = self.feeds.log.peers.applied_reports(*partition).into_iter();
+            !self.watch.is_marked(*partition)
+                && reports.all(|(_, applied)| applied.is_some_and(|applied| !applied.covers(dot)))
+        };
+        let Some((_, lost)) = unconfirmed.iter().find(|change| is_missing(change)) else {
+            self.missing_since = None;
+            return Ok(());
+        };
+        let region = lost.replica.region;
+        if self.missing_since.get_or_insert_with(Instant::now).elapsed() < LOSS_CONFIRMATION_TIME
+            && !self.feeds.log.peers.list().is_fenced(&region)
+        {
+            return Ok(());
+        }
+        Err(RegionError::CursorExpired(format!(
+            "the feed delivered changes from {region} that were lost before they replicated"
+        )))
+    }
+
+    /// Encodes the cursor without the retired incarnations that every region can restore.
+    fn encode_cursor(&self) -> String {
+        let (log, mut cursor) = (&self.feeds.log, Cow::Borrowed(&self.cursor));
+        for (index, partition) in log.partitions.ids().enumerate() {
+            let lineage = log.partitions.read(partition, |view| view.lineage.clone());
+            if !lineage.is_empty() {
+                let watermarks: Vec<_> = log.peers.iter().map(|peer| peer.watermark(partition)).collect();
+                let is_known =
+                    |replica: &ReplicaId| watermarks.iter().all(|applied| applied.get(replica) > 0);
+                cursor.to_mut().position[index] = lineage.prune_known(&self.cursor.position[index], is_known);
+            }
+        }
+        self.feeds.encode_cursor(&self.selector.namespace, &cursor)
+    }
+}

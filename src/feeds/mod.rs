@@ -1,0 +1,14 @@
+//! Change feeds: ordered streams of the changes to one namespace (decision 0073).
+//!
+//! - `service` opens feeds and manages their durable consumers.
+//! - `feed` tracks the position of one open feed.
+//! - `json` defines the events that clients and sinks receive.
+
+mod feed;
+#[cfg(test)]
+mod feeds_test;
+pub(crate) mod json;
+mod service;
+
+pub(crate) use feed::{Feed, Start};
+pub(crate) use service::Feeds;

@@ -1,0 +1,237 @@
+//! The state that a node's change feeds share, and the durable consumers of feeds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::catalog::consumers::{ConsumerCatalog, ConsumerStatus};
+use crate::catalog::iam_values;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::coordinator::iam::IamRecords;
+use crate::coordinator::region_log::{Frontier, RegionLog};
+use crate::model::errors::RegionError;
+use crate::model::feed::Cursor;
+use crate::model::ids::{ConsumerName, Namespace};
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::ports::clock::Clock as _;
+use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use crate::wire::consumer::{self, Consumer, ConsumerId};
+
+/// Interval at which resolved timestamps advance.
+const FRONTIER_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between checks for changes in partitions that are stored on other nodes.
+const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between updates of the consumer metrics.
+const STATUS_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of durable feed consumers per tenant. Log retention checks every consumer.
+const TENANT_CONSUMERS_MAX: usize = 64;
+/// Maximum length of a stored cursor, which is enough for 1,024 partitions and five regions.
+const STORED_CURSOR_BYTES_MAX: usize = 64 * 1024;
+
+/// Opens change feeds and stores the cursors of named consumers.
+pub(crate) struct Feeds {
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) consumers: Arc<ConsumerCatalog>,
+    pub(crate) log: Arc<RegionLog>,
+    pub(crate) iam: Arc<IamRecords>,
+    pub(crate) retention: Duration,
+    /// A recent frontier, or `None` while nothing on this node follows the log.
+    pub(crate) frontier: Arc<Mutex<Option<Arc<Frontier>>>>,
+}
+
+impl Feeds {
+    pub(crate) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
+        let feeds = Arc::clone(self);
+        let create = move || FrontierWorker(Arc::clone(&feeds));
+        supervisor.spawn_worker(Spec::new("frontier"), Schedule::every(FRONTIER_INTERVAL), create);
+        let schedule = Schedule::every(STATUS_INTERVAL);
+        supervisor.spawn_periodic(
+            Spec::new("consumers"),
+            schedule,
+            Arc::clone(self),
+            Self::check_consumers,
+        );
+    }
+
+    /// Updates the consumer metrics, and deletes the consumers of dropped namespaces.
+    async fn check_consumers(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        let consumers = Arc::clone(&self.consumers);
+        let refreshing = self
+            .log
+            .database
+            .blocking
+            .run(move || consumers.refresh_statuses().and_then(|()| consumers.all()));
+        for Consumer { id, cursor, .. } in refreshing.await?.map_err(external)?.iter() {
+            if let ConsumerId::Feed(namespace, _) = id
+                && self.log.groups.leads(SYSTEM_PARTITION)
+                && self
+                    .namespaces
+                    .is_dropped(&namespace.with_generation(cursor.generation))
+            {
+                self.iam
+                    .write_all(vec![iam_values::delete(&id.key())])
+                    .await
+                    .map_err(external)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes all regions retain their logs for at least the retention period from now on.
+    pub(super) async fn renew_lease(&self) -> Result<(), RegionError> {
+        let needed = self.log.clock.now().plus(self.retention);
+        if self.retention.is_zero() || self.consumers.feed_lease()? > needed {
+            return Ok(());
+        }
+        self.iam
+            .write_all(vec![iam_values::put(
+                consumer::FEED_LEASE,
+                &needed.plus(self.retention / 2),
+            )])
+            .await
+    }
+
+    fn cursor_scope(&self, namespace: &Namespace) -> String {
+        format!(
+            "{}:{}:{}",
+            self.log.identity.cluster,
+            self.namespaces.restore.id(),
+            namespace.plain_name()
+        )
+    }
+
+    pub(crate) fn encode_cursor(&self, namespace: &Namespace, cursor: &Cursor) -> String {
+        consumer::encode_cursor(cursor, &self.cursor_scope(namespace))
+    }
+
+    pub(crate) fn decode_cursor(&self, namespace: &Namespace, text: &str) -> Result<Cursor, RegionError> {
+        let count = self.log.identity.partitions.get();
+        let cursor = consumer::decode_cursor(text, &self.cursor_scope(namespace)).filter(|cursor| {
+            cursor.position.len() == usize::from(count)
+                && cursor.snapshot_from.is_none_or(|from| from.0 < count)
+        });
+        cursor.ok_or_else(|| {
+            RegionError::Invalid(
+                "the cursor was altered, or belongs to another namespace or cluster: pass the cursor \
+                 of a checkpoint from this feed"
+                    .to_owned(),
+            )
+        })
+    }
+
+    /// Returns the stored cursor of a named consumer.
+    pub(crate) async fn stored_cursor(
+        &self,
+        namespace: &Namespace,
+        name: ConsumerName,
+    ) -> Result<Cursor, RegionError> {
+        self.log.replicas.catch_up_with_configuration(namespace).await?;
+        let found = self.consumers.get(&ConsumerId::Feed(namespace.clone(), name))?;
+        found.map(|consumer| consumer.cursor).ok_or_else(|| {
+            RegionError::NotFound(format!(
+                "the namespace has no consumer {name}: create it by storing a cursor under that name"
+            ))
+        })
+    }
+
+    /// Stores the cursor of a named consumer, creating the consumer if necessary.
+    pub(crate) async fn store_cursor(
+        &self,
+        namespace: &Namespace,
+        name: ConsumerName,
+        text: &str,
+    ) -> Result<(), RegionError> {
+        if text.len() > STORED_CURSOR_BYTES_MAX {
+            return Err(RegionError::Invalid(format!(
+                "the cursor is longer than {STORED_CURSOR_BYTES_MAX} bytes"
+            )));
+        }
+        let (cursor, id) = (
+            self.decode_cursor(namespace, text)?,
+            ConsumerId::Feed(namespace.clone(), name),
+        );
+        let is_of_tenant = |other: &&Consumer| match &other.id {
+            ConsumerId::Feed(other, _) => other.whole_tenant() == namespace.whole_tenant(),
+            _ => false,
+        };
+        if self.consumers.get(&id)?.is_none()
+            && self.consumers.all()?.iter().filter(is_of_tenant).count() >= TENANT_CONSUMERS_MAX
+        {
+            return Err(RegionError::Conflict(format!(
+                "consumer {name} was not created, because the limit of {TENANT_CONSUMERS_MAX} named \
+                 consumers has been reached: delete unused consumers"
+            )));
+        }
+        self.iam.store_consumer(id, cursor, self.log.clock.now()).await
+    }
+
+    /// Returns the current status of the consumers that match `filter`.
+    pub(crate) async fn statuses(
+        &self,
+        filter: impl Fn(&ConsumerId) -> bool + Send + 'static,
+    ) -> Result<Vec<ConsumerStatus>, RegionError> {
+        self.log
+            .replicas
+            .catch_up_with_configuration(&Namespace::iam())
+            .await?;
+        let catalog = Arc::clone(&self.consumers);
+        let reading = self.log.database.blocking.run(move || {
+            let all = catalog.all()?;
+            all.iter()
+                .filter(|consumer| filter(&consumer.id))
+                .map(|consumer| catalog.status(consumer))
+                .collect::<Result<_, _>>()
+        });
+        Ok(reading.await??)
+    }
+
+    /// Deletes a consumer, which releases the log entries that it holds.
+    pub(crate) async fn delete_consumer(&self, id: String) -> Result<(), RegionError> {
+        let missing =
+            RegionError::NotFound(format!("there is no consumer {id:?}: see `atoll consumer list`"));
+        let found = self
+            .statuses(move |other| other.to_string() == id)
+            .await?
+            .pop()
+            .ok_or(missing)?;
+        self.iam
+            .write_all(vec![iam_values::delete(&found.id.key())])
+            .await
+    }
+}
+
+/// Polls the ends of the logs on behalf of all feeds and sinks on this node.
+struct FrontierWorker(Arc<Feeds>);
+
+impl Worker for FrontierWorker {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let Feeds { log, frontier, .. } = &*self.0;
+        let watchers = &log.partitions.watchers;
+        if watchers.is_empty() {
+            *frontier.lock() = None;
+            return Ok(Next::Scheduled);
+        }
+        let current = log.frontier().await.map(Arc::new);
+        let previous = std::mem::replace(&mut *frontier.lock(), current.clone().ok());
+        let (current, mut next) = (current.map_err(external)?, Next::Scheduled);
+        for partition in log
+            .partitions
+            .ids()
+            .filter(|partition| log.usable_replica(*partition).is_none())
+        {
+            let index = usize::from(partition.0);
+            if previous
+                .as_ref()
+                .is_none_or(|previous| previous.position[index] != current.position[index])
+            {
+                watchers.mark_all(partition);
+            }
+            next = Next::After(REMOTE_POLL_INTERVAL);
+        }
+        if watchers.feeds() > 0 {
+            self.0.renew_lease().await.map_err(external)?;
+        }
+        Ok(next)
+    }
+}

@@ -1,0 +1,93 @@
+//! Determines the log entries that are retained for log consumers (decision 0073).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::catalog::consumers::ConsumerCatalog;
+use crate::config::ReplicationOptions;
+use crate::model::ids::{PartitionCount, PartitionId};
+use crate::model::replication::retention::{Hold, LogAges};
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::storage::partition::{NextEntry, ReadError};
+use crate::telemetry::counts::NodeCounters;
+use crate::topology::partition_table::{PartitionTable, PartitionView};
+
+/// Size of the history that is retained while no change feed is in use. It lets the first feed start
+/// in the recent past, at a negligible cost in disk space.
+const UNWATCHED_BYTES_MAX: u64 = 1 << 20;
+/// Minimum retention, which gives the record of a new consumer time to reach all regions.
+const REGISTRATION_TIME: Duration = Duration::from_secs(3);
+/// Retention for change feeds while an erasure waits for the log to be truncated.
+const RETENTION_DURING_ERASURE: Duration = Duration::from_secs(30);
+/// Time for which a durable consumer can delay an erasure.
+const ERASURE_DELAY_MS_MAX: u64 = 24 * 3600 * 1000;
+
+/// Computes the holds of durable consumers and of the retention period for change feeds.
+pub(crate) struct Holds {
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) consumers: Arc<ConsumerCatalog>,
+    pub(crate) counters: Arc<NodeCounters>,
+    pub(crate) count: PartitionCount,
+    pub(crate) options: ReplicationOptions,
+    pub(crate) ages: Mutex<LogAges>,
+}
+
+impl Holds {
+    /// Records the current end of every log.
+    pub(super) fn sample(&self) {
+        let last = self
+            .partitions
+            .ids()
+            .map(|id| self.partitions.read(id, |view| view.applied_index));
+        self.ages.lock().record(self.clock.tick(), last.collect());
+    }
+
+    /// Returns the holds on one log, if all logs together have `total_bytes`. Blocks on disk I/O.
+    pub(super) fn of(
+        &self,
+        partition: PartitionId,
+        view: &PartitionView,
+        total_bytes: u64,
+    ) -> Result<Vec<Hold>, ReadError> {
+        let (erasures, limit) = (&self.counters.erasures, self.options.consumer_retention_bytes);
+        let hold = |from, limit| Hold::new(from, (view.log_bytes, total_bytes), limit, self.count);
+        let younger_than = |age: Duration| {
+            let age = age.min(self.options.feed_retention);
+            self.ages
+                .lock()
+                .first_younger_than(partition, self.clock.tick(), age)
+        };
+        let mut holds = vec![hold(younger_than(REGISTRATION_TIME), limit)];
+        let is_watched = self.consumers.feed_lease()? > self.clock.now();
+        holds.extend(match (is_watched, erasures.pending.load(Ordering::Relaxed) > 0) {
+            (true, true) => Some(hold(younger_than(RETENTION_DURING_ERASURE), limit)),
+            (true, false) => Some(hold(younger_than(Duration::MAX), limit)),
+            (false, false) => Some(hold(younger_than(Duration::MAX), UNWATCHED_BYTES_MAX)),
+            (false, true) => None,
+        });
+        let is_erasure_overdue = erasures.oldest_age_ms.load(Ordering::Relaxed) > ERASURE_DELAY_MS_MAX;
+        // A consumer that keeps storing an old cursor does not count as stalled.
+        let age_max = Duration::from_millis(if is_erasure_overdue {
+            ERASURE_DELAY_MS_MAX
+        } else {
+            u64::MAX
+        });
+        let oldest_allowed = self
+            .ages
+            .lock()
+            .first_younger_than(partition, self.clock.tick(), age_max);
+        for consumer in self.consumers.all()?.iter() {
+            let is_stalled = self.clock.now().millis_since(consumer.updated_at) > ERASURE_DELAY_MS_MAX;
+            if !(is_erasure_overdue && is_stalled)
+                && let NextEntry::At(from) = self.consumers.next_entry(consumer, partition, view)?
+            {
+                holds.push(hold(from.max(oldest_allowed), limit));
+            }
+        }
+        Ok(holds)
+    }
+}

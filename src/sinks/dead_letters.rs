@@ -1,0 +1,228 @@
+//! The dead-letter queue of each sink, which is replicated to all regions in `_iam`.
+//!
+//! A dead letter never contains a record's value. A replayed change event carries the current value
+//! instead, so a replay neither reverts a later change nor discloses erased data.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::catalog::iam_values;
+use crate::model::delivery::FailureKind;
+use crate::model::errors::RegionError;
+use crate::model::feed::{Event, Selector};
+use crate::model::hlc::WallTime;
+use crate::model::ids::{Namespace, PartitionId, RegionId, SinkName};
+use crate::model::placement::partition_of;
+use crate::ports::store::Store;
+use crate::sinks::destination::{Destination, SendError};
+use crate::sinks::message::Message;
+use crate::sinks::service::Sinks;
+use crate::storage::partition::ReadError;
+use crate::wire::keys::row::RowKey;
+use crate::wire::log_requests::LogRequest;
+
+/// Maximum number of dead letters per sink. Further rejected events stay in the log and are retried.
+const LETTERS_MAX: usize = 10_000;
+/// Time after which a dead letter is deleted, which is the maximum retention of Amazon SQS.
+const RETENTION: Duration = Duration::from_secs(14 * 24 * 3600);
+/// Time after which a replay request starts no further deliveries.
+const REPLAY_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// An event that its destination kept rejecting, or a notice that events were lost.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct DeadLetter {
+    /// Sorts by the timestamp of the event.
+    pub(crate) id: String,
+    pub(crate) region: RegionId,
+    pub(crate) failed_at: WallTime,
+    pub(crate) reason: String,
+    pub(crate) message_id: String,
+    /// The event without its value. `None` for a notice.
+    pub(crate) event: Option<Event>,
+    /// The JSON text of an S3 notification.
+    pub(crate) notification: Option<Bytes>,
+}
+
+impl DeadLetter {
+    pub(super) fn new(message: &Message, region: RegionId, reason: String, failed_at: WallTime) -> Self {
+        let timestamp = message.event.change.map(|change| change.hlc).unwrap_or_default();
+        let suffix = blake3::hash(format!("{region}:{}", message.id).as_bytes()).to_hex();
+        Self {
+            id: format!("{timestamp}-{}", &suffix[..12]),
+            region,
+            failed_at,
+            reason,
+            message_id: message.id.clone(),
+            event: Some(Event {
+                value: None,
+                ..message.event.clone()
+            }),
+            notification: message.is_notification.then(|| message.body.clone()),
+        }
+    }
+
+    pub(super) fn for_gap(region: RegionId, partition: PartitionId, failed_at: WallTime) -> Self {
+        Self {
+            id: format!("gap-{region}-{partition}"),
+            region,
+            failed_at,
+            reason: format!(
+                "events of partition {partition} may have been lost, because the log was truncated or \
+                 the region resynced: reconcile the receiver with a listing, then discard this notice"
+            ),
+            message_id: String::new(),
+            event: None,
+            notification: None,
+        }
+    }
+}
+
+fn key(sink: SinkName, id: &str) -> String {
+    format!("dead-letter:{sink}:{id}")
+}
+
+impl Sinks {
+    /// Stores a dead letter. Returns `false` if the queue is full.
+    pub(super) async fn store_dead_letter(
+        &self,
+        sink: SinkName,
+        letter: DeadLetter,
+    ) -> Result<bool, RegionError> {
+        let count = &self.counters.sinks.get(sink).dead_letters;
+        if letter.event.is_some() && count.load(Ordering::Relaxed) >= LETTERS_MAX as u64 {
+            return Ok(false);
+        }
+        let write = iam_values::put(&key(sink, &letter.id), &letter)
+            .expiring_at(Some(letter.failed_at.plus(RETENTION)));
+        self.iam.write_all(vec![write]).await?;
+        count.fetch_add(1, Ordering::Relaxed);
+        Ok(true)
+    }
+
+    pub(crate) async fn count_dead_letters(&self, sink: SinkName) -> Result<usize, RegionError> {
+        self.read(move |store| iam_values::count(store, &key(sink, "")))
+            .await
+    }
+
+    /// Returns the dead letter `only`, or else up to `limit` dead letters after `after`, oldest first.
+    pub(crate) async fn dead_letters(
+        &self,
+        sink: SinkName,
+        (only, after): (Option<&str>, Option<&str>),
+        limit: usize,
+    ) -> Result<Vec<DeadLetter>, RegionError> {
+        self.config(sink)?;
+        let after = after.map(|after| key(sink, after));
+        let Some(id) = only else {
+            return self
+                .read(move |store| {
+                    iam_values::page(store, (&key(sink, ""), after.as_deref()), limit, |_| true)
+                })
+                .await;
+        };
+        let key = key(sink, id);
+        let found = self.read(move |store| iam_values::get(store, &key)).await?;
+        Ok(vec![found.ok_or_else(|| {
+            RegionError::NotFound(format!("sink {sink} has no dead letter {id:?}"))
+        })?])
+    }
+
+    pub(crate) async fn discard(&self, sink: SinkName, letters: &[DeadLetter]) -> Result<(), RegionError> {
+        if letters.is_empty() {
+            return Ok(());
+        }
+        self.iam
+            .write_all(
+                letters
+                    .iter()
+                    .map(|letter| iam_values::delete(&key(sink, &letter.id)))
+                    .collect(),
+            )
+            .await
+    }
+
+    /// Sends dead letters again, in order, and deletes those that are accepted. Returns the results
+    /// of as many letters as fit in one request.
+    pub(crate) async fn replay(
+        &self,
+        sink: SinkName,
+        letters: &[DeadLetter],
+    ) -> Result<Vec<Result<(), String>>, RegionError> {
+        let (config, started) = (self.config(sink)?, Instant::now());
+        let (mut destinations, mut results) = (BTreeMap::new(), Vec::new());
+        for letter in letters {
+            let destination = destinations
+                .entry(letter.region)
+                .or_insert_with(|| Destination::new(config.clone(), letter.region));
+            results.push(match self.message_of(letter).await? {
+                None => Err(letter.reason.clone()),
+                Some(message) => match destination.send(&message).await {
+                    Ok(()) => Ok(self.discard(sink, std::slice::from_ref(letter)).await?),
+                    Err(SendError {
+                        kind: FailureKind::Unavailable,
+                        reason,
+                    }) => {
+                        return Err(RegionError::unavailable(format!(
+                            "sink {sink} is unavailable ({reason}): replay again later"
+                        )));
+                    }
+                    Err(error) => Err(error.reason),
+                },
+            });
+            if started.elapsed() > REPLAY_TIME_MAX {
+                break;
+            }
+        }
+        Ok(results)
+    }
+
+    async fn message_of(&self, letter: &DeadLetter) -> Result<Option<Message>, RegionError> {
+        let Some(mut event) = letter.event.clone() else {
+            return Ok(None);
+        };
+        if let Some(body) = letter.notification.clone() {
+            return Ok(Some(Message {
+                id: letter.message_id.clone(),
+                body,
+                event,
+                is_notification: true,
+            }));
+        }
+        let record = &event.row.record;
+        let partition = partition_of(&record.namespace, &record.key, self.log.identity.partitions);
+        let selector = Selector {
+            namespace: record.namespace.clone(),
+            prefix: record.key.to_string(),
+            record_type: Some(record.record_type),
+        };
+        let page = self
+            .log
+            .request(
+                partition,
+                LogRequest::Scan(selector, RowKey::encode(partition, &event.row).into()),
+            )
+            .await?;
+        event.value = page
+            .events
+            .into_iter()
+            .find(|current| current.row == event.row)
+            .and_then(|current| current.value);
+        Ok(Message::for_change(event))
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn Store) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, RegionError> {
+        self.log
+            .replicas
+            .catch_up_with_configuration(&Namespace::iam())
+            .await?;
+        Ok(self.log.database.run(read).await??)
+    }
+}

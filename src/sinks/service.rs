@@ -1,0 +1,124 @@
+//! Starts and stops the deliveries of each sink as leadership and cluster membership change.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::time::sleep;
+
+use crate::catalog::consumers::ConsumerCatalog;
+use crate::catalog::iam_values;
+use crate::config::{Delivery, SinkConfig};
+use crate::coordinator::admitter::Admitter;
+use crate::coordinator::iam::IamRecords;
+use crate::coordinator::region_log::RegionLog;
+use crate::model::errors::RegionError;
+use crate::model::ids::{RegionId, SinkName};
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::region_list::MemberState;
+use crate::objects::Objects;
+use crate::sinks::pipeline::Pipeline;
+use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
+use crate::telemetry::counts::NodeCounters;
+use crate::wire::consumer::ConsumerId;
+
+/// Interval between checks of which deliveries this node is responsible for.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The configured sinks.
+pub(crate) struct Sinks {
+    pub(crate) configs: Vec<SinkConfig>,
+    pub(crate) consumers: Arc<ConsumerCatalog>,
+    pub(crate) counters: Arc<NodeCounters>,
+    pub(crate) log: Arc<RegionLog>,
+    pub(crate) iam: Arc<IamRecords>,
+    pub(crate) admitter: Arc<Admitter>,
+    pub(crate) objects: Objects,
+}
+
+impl Sinks {
+    pub(crate) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
+        for config in &self.configs {
+            let (spec, argument) = (
+                Spec::new("sink").key(config.name),
+                (Arc::clone(self), config.clone()),
+            );
+            supervisor.spawn_periodic(
+                spec,
+                Schedule::every(POLL_INTERVAL),
+                argument,
+                |(sinks, config), activity| async move { sinks.deliver(&config, &activity).await },
+            );
+        }
+    }
+
+    pub(crate) fn config(&self, name: SinkName) -> Result<&SinkConfig, RegionError> {
+        let found = self.configs.iter().find(|config| config.name == name);
+        found.ok_or_else(|| {
+            RegionError::NotFound(format!(
+                "the regions.toml of this node has no sink {name}: see `atoll sink list`"
+            ))
+        })
+    }
+
+    /// Delivers events until this node's responsibilities change.
+    async fn deliver(&self, config: &SinkConfig, activity: &Activity) -> Result<(), Failure> {
+        let regions = self.regions(config).map_err(external)?;
+        if regions.is_empty() {
+            let counts = self.counters.sinks.get(config.name);
+            counts.oldest_age_ms.store(0, Ordering::Relaxed);
+            counts.dead_letters.store(0, Ordering::Relaxed);
+        }
+        let pipelines = regions.iter().map(|&region| async move {
+            let is_inherited = region != self.log.identity.region;
+            if !is_inherited || config.delivery == Delivery::Origin {
+                Pipeline::open(self, config, region, activity)
+                    .await?
+                    .run()
+                    .await?;
+            }
+            self.iam
+                .write_all(vec![iam_values::delete(
+                    &ConsumerId::Sink(config.name, region).key(),
+                )])
+                .await
+        });
+        let changed = async {
+            while self.regions(config).is_ok_and(|current| current == regions) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = try_join_all(pipelines) => result.map(drop).map_err(external),
+            () = changed => Ok(()),
+        }
+    }
+
+    /// Returns the regions for which this node delivers. The first voter inherits the undelivered
+    /// events of removed regions.
+    fn regions(&self, config: &SinkConfig) -> Result<BTreeSet<RegionId>, RegionError> {
+        let (list, local) = (self.log.peers.list(), self.log.identity.region);
+        if !self.log.groups.leads(SYSTEM_PARTITION) || !list.is_voter(&local) {
+            return Ok(BTreeSet::new());
+        }
+        let mut regions = BTreeSet::from([local]);
+        for entry in list
+            .entries()
+            .iter()
+            .filter(|entry| entry.state == MemberState::Removed)
+        {
+            if list.voters().next() == Some(local)
+                && self
+                    .consumers
+                    .get(&ConsumerId::Sink(config.name, entry.id))?
+                    .is_some()
+            {
+                regions.insert(entry.id);
+            }
+        }
+        Ok(regions)
+    }
+}

@@ -21,7 +21,7 @@ use crate::model::access::Principal;
 use crate::model::change::ConflictPolicy;
 use crate::model::errors::RegionError;
 use crate::model::record::RecordType;
-use crate::model::request::{Action, Request};
+use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::topology::group_table::GroupTable;
@@ -195,7 +195,12 @@ impl Executor {
 
     /// Rejects consistency requirements that cannot be met regardless of where the request runs.
     fn check(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
-        if execution.request.principal != Principal::Store && execution.request.accesses_records() {
+        // A barrier returns no data, and a restore needs barriers to set conflict policies.
+        let is_barrier = matches!(execution.request.action, Action::Read(Query::Barrier { .. }));
+        if execution.request.principal != Principal::Store
+            && execution.request.accesses_records()
+            && !is_barrier
+        {
             self.namespaces.restore.check_complete()?;
         }
         let Some(level) = execution.level else {

@@ -5,6 +5,9 @@ use std::sync::Arc;
 
 use crate::harness::{Cluster, Region, check, wait_until};
 
+/// Allows the logs to become empty.
+pub(crate) const NO_FEED_HISTORY: &str = "[replication]\nfeed_retention_ms = 0\n";
+
 #[tokio::test(flavor = "multi_thread")]
 async fn region_on_empty_disk_recovers_as_new_incarnation() {
     let cluster = Cluster::start_single_node_regions().await;
@@ -58,12 +61,12 @@ async fn wait_for_log_truncation(regions: &[&Arc<Region>]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_region_resyncs_without_reporting_keys_as_absent() {
-    assert_resync_after_disk_loss(Cluster::start_single_node_regions().await).await;
+    assert_resync_after_disk_loss(Cluster::builder().nodes(1).tables(NO_FEED_HISTORY).start().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_node_region_resyncs_after_losing_all_disks() {
-    assert_resync_after_disk_loss(Cluster::builder().nodes(3).start().await).await;
+    assert_resync_after_disk_loss(Cluster::builder().nodes(3).tables(NO_FEED_HISTORY).start().await).await;
 }
 
 async fn assert_resync_after_disk_loss(cluster: Cluster) {
@@ -117,7 +120,7 @@ async fn assert_resync_after_disk_loss(cluster: Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_region_waits_for_a_region_that_may_have_its_data() {
-    let cluster = Cluster::start_single_node_regions().await;
+    let cluster = Cluster::builder().nodes(1).tables(NO_FEED_HISTORY).start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     ap.put("k", "v").await;
     cluster.converged().await;

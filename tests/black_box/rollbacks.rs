@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 
 use crate::harness::{Cluster, Region, check, wait_until};
+use crate::lost_disks::NO_FEED_HISTORY;
 
 const WRITES: usize = 20;
 
@@ -177,7 +178,12 @@ async fn restored_single_node_region_loses_no_write_while_its_peers_are_down() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_home_region_does_not_grant_a_lock_twice() {
-    let cluster = Cluster::builder().regions(2).nodes(1).start().await;
+    let cluster = Cluster::builder()
+        .regions(2)
+        .nodes(1)
+        .tables(NO_FEED_HISTORY)
+        .start()
+        .await;
     let us = cluster.nodes_of("us-east");
     let home = r#"{"home_region": "us-east"}"#;
     us[0].call("PUT", "/v1/data/shop", home).await.expect(200);
@@ -198,7 +204,12 @@ async fn restored_home_region_does_not_grant_a_lock_twice() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_after_a_restore_is_not_undone_by_the_recovered_write() {
-    let cluster = Cluster::builder().regions(2).nodes(1).start().await;
+    let cluster = Cluster::builder()
+        .regions(2)
+        .nodes(1)
+        .tables(NO_FEED_HISTORY)
+        .start()
+        .await;
     let (us, path) = (cluster.nodes_of("us-east"), "/v1/data/shop/registers/k");
     take_snapshots(us).await;
     us[0].call("PUT", path, "v").await.expect(204);

@@ -107,6 +107,7 @@ impl Archiver {
 
     async fn first_manifest(backups: &Backups, config: &BackupConfig) -> Result<Manifest, BackupError> {
         let (log, now) = (&backups.log, backups.log.clock.now());
+        tracing::warn!(backup = %config.name, target = %config.target.location, "the target is empty; starting a new backup");
         let cursor = Cursor {
             position: log.frontier().await?.position,
             ..Cursor::default()

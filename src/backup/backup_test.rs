@@ -13,11 +13,19 @@ use crate::node::test_cluster::objects::content;
 use crate::node::test_cluster::{ClusterNode, TestCluster, check, until, wait_until, write_all_types};
 use crate::ports::clock::format_wall_time;
 
-const WRITER: &str = "region = 'us'\ninterval_ms = 3600000";
+pub(crate) const WRITER: &str = "region = 'us'\ninterval_ms = 3600000";
 const READER: &str = "read_only = true";
 const VERSIONING: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+const SETTINGS: [(&str, &str); 3] = [
+    ("carts", r#"{"conflict_policy": "siblings", "quota_records": 1}"#),
+    (
+        "locks",
+        r#"{"home_region": "us", "default_consistency": "strong"}"#,
+    ),
+    ("orders", r#"{"home_region": "us", "mode": "home_writes"}"#),
+];
 
-fn table(target: &TempDir, options: &str) -> String {
+pub(crate) fn table(target: &TempDir, options: &str) -> String {
     format!(
         "[[backup]]\nname = 'main'\ntarget = '{}'\n{options}",
         target.path().display()
@@ -40,7 +48,7 @@ async fn finish(node: &ClusterNode, operation: &str) -> Value {
 }
 
 /// Runs a job that must succeed, and returns its row counts.
-async fn run(node: &ClusterNode, operation: &str) -> Value {
+pub(crate) async fn run(node: &ClusterNode, operation: &str) -> Value {
     let mut job = finish(node, operation).await;
     assert_eq!(job["state"], "succeeded", "{job}");
     job["rows"].take()
@@ -55,7 +63,7 @@ async fn assert_fails(node: &ClusterNode, operation: &str, cause: &str) {
 }
 
 /// Returns a time that separates the earlier writes from the later ones.
-async fn restore_point(node: &ClusterNode) -> String {
+pub(crate) async fn restore_point(node: &ClusterNode) -> String {
     sleep(Duration::from_millis(5)).await;
     let time = format_wall_time(node.now());
     sleep(Duration::from_millis(5)).await;
@@ -101,6 +109,14 @@ async fn whole_backup_is_restored_into_a_cluster_of_another_shape() {
         .expect(200);
     write_all_types(&source[0], "k", "in the snapshot").await;
     put(&source[0], "k", "first").await;
+    for (namespace, settings) in SETTINGS {
+        source[0]
+            .write(&format!("PUT /v1/data/{namespace}"), settings)
+            .await;
+        source[0]
+            .write(&format!("PUT /v1/data/{namespace}/registers/k"), namespace)
+            .await;
+    }
     run(&source[1], "create?snapshot=true").await;
     // Another node continues the backup.
     let writer = source.leader_among(&[0, 1, 2, 3], SYSTEM_PARTITION).await;
@@ -131,6 +147,20 @@ async fn whole_backup_is_restored_into_a_cluster_of_another_shape() {
     for node in clone.nodes() {
         assert_eq!([node.rows("shop").await, node.rows("photos").await], expected);
         assert!(has_object(node, "k", "second").await);
+        for (namespace, settings) in SETTINGS {
+            let read = node
+                .api(&format!("GET /v1/data/{namespace}/registers/k"), &[], "")
+                .await;
+            assert_eq!(read.expect(200).body, namespace);
+            let restored = node
+                .api(&format!("GET /v1/data/{namespace}"), &[], "")
+                .await
+                .json();
+            let expected: Value = serde_json::from_str(&settings.replace("us", "ap")).unwrap();
+            for (name, value) in expected.as_object().unwrap() {
+                assert_eq!(&restored[name], value, "{namespace}");
+            }
+        }
     }
     clone.stop().await;
 }
@@ -168,6 +198,7 @@ async fn live_restore_reverts_only_the_selected_data() {
         "nothing was changed",
     )
     .await;
+    assert_fails(eu, &format!("{restore}=photos&into=ab"), "nothing was changed").await;
     run(eu, &format!("{restore}=shop&into=copy")).await;
     assert_eq!(eu.rows("shop").await, mistaken);
     assert_eq!(run(eu, &format!("{restore}=shop")).await, planned);
@@ -287,5 +318,27 @@ async fn dropped_namespace_is_restored_without_its_erased_keys() {
     let rows = run(node, &format!("restore?namespace=shop&at={at}")).await;
     assert_eq!(rows, json!({"skipped_erased": 5, "written": 5}));
     assert_eq!(node.rows("shop").await, expected);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_target_gets_a_new_backup() {
+    let target = tempdir().unwrap();
+    let cluster = TestCluster::builder()
+        .region("us", 1)
+        .tables(&table(&target, WRITER))
+        .start_with_bucket()
+        .await;
+    let node = &cluster[0];
+    run(node, "create").await;
+    until(async || fs::remove_dir_all(target.path()).is_ok()).await;
+    put(node, "k", "good").await;
+    until(async || finish(node, "create").await["state"] == "succeeded").await;
+    run(node, "verify").await;
+    run(node, "restore?namespace=photos&into=copy").await;
+    assert_eq!(
+        node.s3("GET /copy/k", &[], "").await.body,
+        content("good", 200_000)
+    );
     cluster.stop().await;
 }

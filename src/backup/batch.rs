@@ -89,12 +89,12 @@ pub(super) async fn merkle_root(path: PathBuf) -> Result<[u8; 32], BackupError> 
 }
 
 /// A local copy of a remote batch, which is needed because `merkle_hash` reads only local files.
-pub(super) struct Staging {
+pub(super) struct LocalBatchCopy {
     pub(super) path: PathBuf,
     _parent: TempDir,
 }
 
-impl Staging {
+impl LocalBatchCopy {
     pub(super) fn create(scratch: &Path, id: BatchId) -> Result<Self, BackupError> {
         let parent = temporary_directory(scratch)?;
         let path = parent.path().join(id.to_string());
@@ -119,7 +119,7 @@ pub(super) struct BatchWriter {
     target: Target,
     id: BatchId,
     /// `None` if the target is a local directory, in which the files are written directly.
-    staging: Option<Staging>,
+    local_copy: Option<LocalBatchCopy>,
     index: Vec<Blob>,
     /// The blobs of the next pack.
     buffered: Vec<(BlobKind, Bytes)>,
@@ -132,10 +132,10 @@ pub(super) struct BatchWriter {
 impl BatchWriter {
     pub(super) fn create(target: &Target, scratch: &Path, id: BatchId) -> Result<Self, BackupError> {
         Ok(Self {
-            staging: target
+            local_copy: target
                 .local_path("")
                 .is_none()
-                .then(|| Staging::create(scratch, id))
+                .then(|| LocalBatchCopy::create(scratch, id))
                 .transpose()?,
             target: target.clone(),
             id,
@@ -212,8 +212,8 @@ impl BatchWriter {
 
     async fn write(&mut self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
         self.stored_bytes += bytes.len() as u64;
-        match &self.staging {
-            Some(staging) => staging.write(name, bytes).await,
+        match &self.local_copy {
+            Some(local_copy) => local_copy.write(name, bytes).await,
             None => self.target.put(&self.path(name), bytes).await,
         }
     }
@@ -225,12 +225,12 @@ impl BatchWriter {
         }
         self.write(INDEX, self.target.encode(&self.path(INDEX), &self.index))
             .await?;
-        let staged = self.staging.as_ref().map(|staging| staging.path.clone());
+        let staged = self.local_copy.as_ref().map(|local_copy| local_copy.path.clone());
         let local = staged
             .or_else(|| self.target.local_path(&directory(self.id)))
             .unwrap_or_default();
         let root = merkle_root(local.clone()).await?;
-        if self.staging.is_some() {
+        if self.local_copy.is_some() {
             let names = (0..self.packs).map(pack_name).chain([INDEX.to_owned()]);
             let uploads: Vec<_> = names.map(|name| self.upload(local.join(&name), name)).collect();
             stream::iter(uploads)

@@ -154,7 +154,7 @@ pub(super) struct ManifestWriter {
     pub(super) manifest: Manifest,
     /// Whether the target has no manifest yet.
     pub(super) is_new: bool,
-    /// Batches that were started but have not been passed to [`Self::commit_batch`].
+    /// Batches that were started, and that the stored manifest cannot refer to.
     pub(super) unfinished: BTreeSet<BatchId>,
     pub(super) written_bytes: u64,
     /// Size of the file in [`RESERVE`].
@@ -197,7 +197,6 @@ impl ManifestWriter {
 
     /// Appends a batch and commits.
     pub(super) async fn commit_batch(&mut self, batch: Batch) -> Result<(), BackupError> {
-        self.unfinished.remove(&batch.id);
         self.written_bytes += batch.bytes;
         self.manifest.batches.push(batch);
         self.commit().await
@@ -218,6 +217,10 @@ impl ManifestWriter {
             self.manifest.pages.push(id);
         }
         self.check_unchanged().await?;
+        // From here on, the newest batch may be committed even if the write reports an error.
+        if let Some(newest) = self.manifest.batches.last() {
+            self.unfinished.remove(&newest.id);
+        }
         (self.manifest.header.revision, self.is_new) = (self.new_id(), false);
         let Manifest {
             header,

@@ -15,7 +15,7 @@
 
 mod archiver;
 #[cfg(test)]
-mod backup_test;
+pub(crate) mod backup_test;
 mod batch;
 mod chunks;
 mod envelope;

@@ -18,6 +18,7 @@ use crate::model::errors::RegionError;
 use crate::model::feed::{Event, Selector, Value};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, PartitionCount, PartitionId};
+use crate::model::notification::{Cause, EventType, Notification};
 use crate::model::object::{ChunkId, NULL_VERSION, ObjectBytes, ObjectVersion};
 use crate::model::placement::partition_of;
 use crate::model::record::{RecordId, RecordType, RowId};
@@ -41,7 +42,7 @@ const WRITES_IN_FLIGHT: usize = 512;
 const UPLOADS_IN_FLIGHT: usize = 8;
 const READ_AHEAD_CHUNKS: usize = 3;
 /// The column family of the image in which the rows that need no write are marked.
-const UNCHANGED: Family = Family::Staging;
+const UNCHANGED_ROWS_FAMILY: Family = Family::Staging;
 
 type Pages<'a> = BoxStream<'a, Result<Vec<Event>, BackupError>>;
 
@@ -179,7 +180,11 @@ impl Reconciler<'_> {
                 let reader = reader_of(image, &event.row.record, now);
                 match events::value_of(&reader, &event.row)?.zip(event.value.take()) {
                     Some((wanted, live)) if are_equivalent(&wanted, &live) => {
-                        unchanged.put(UNCHANGED, &RowKey::encode(PartitionId(0), &event.row), &[]);
+                        unchanged.put(
+                            UNCHANGED_ROWS_FAMILY,
+                            &RowKey::encode(PartitionId(0), &event.row),
+                            &[],
+                        );
                     }
                     Some(_) => {}
                     None => extra.push(event),
@@ -196,7 +201,7 @@ impl Reconciler<'_> {
             !matches!(
                 image
                     .store
-                    .get(UNCHANGED, &RowKey::encode(PartitionId(0), &event.row)),
+                    .get(UNCHANGED_ROWS_FAMILY, &RowKey::encode(PartitionId(0), &event.row)),
                 Ok(Some(_))
             )
         };
@@ -292,7 +297,23 @@ impl Reconciler<'_> {
         Ok(())
     }
 
-    async fn commit(&self, writes: Vec<WriteRequest>) -> Result<(), BackupError> {
+    /// Returns the S3 notifications of a write. A restore into a new cluster sends none, because the
+    /// receivers have already processed its objects.
+    fn notifications(&self, write: &WriteRequest) -> Option<Vec<Notification>> {
+        let event = EventType::for_operation(&write.operation)
+            .filter(|_| !self.restore.request.is_whole_cluster())?;
+        let bucket = self
+            .restore
+            .backups
+            .namespaces
+            .read(&self.destination, |live| live.bucket.clone())?;
+        Some(Notification::matching(&bucket, &write.key, event, Cause::default))
+    }
+
+    async fn commit(&self, mut writes: Vec<WriteRequest>) -> Result<(), BackupError> {
+        for write in &mut writes {
+            write.notifications = self.notifications(write).unwrap_or_default();
+        }
         let (record, transaction) = (
             writes[0].record(),
             Transaction {

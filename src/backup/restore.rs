@@ -76,30 +76,22 @@ pub(crate) struct RestoreRequest {
 }
 
 impl RestoreRequest {
-    /// Checks the state of the destination.
-    pub(super) async fn prepare(&mut self, backups: &Backups) -> Result<(), RegionError> {
-        let namespaces = &backups.namespaces;
-        self.restores_settings = match &self.scope {
-            RestoreScope::Namespace { destination, .. } => {
-                namespaces.restore.check_complete()?;
-                !namespaces.is_configured(destination)
-            }
-            RestoreScope::Cluster { .. }
-                if self.is_dry_run || namespaces.restore.check_complete().is_err() =>
-            {
-                true
-            }
-            RestoreScope::Cluster { .. } => match namespaces_with_data(backups).await?.first() {
-                None => true,
-                Some(name) => {
-                    return Err(RegionError::Conflict(format!(
-                        "a whole backup can only be restored into an empty cluster, but this cluster has data \
-                         in {name}: nothing was changed; restore single namespaces instead"
-                    )));
-                }
-            },
-        };
-        Ok(())
+    /// Checks that the destination can accept this restore.
+    pub(super) async fn check_destination(&self, backups: &Backups) -> Result<(), RegionError> {
+        let earlier_restore = backups.namespaces.restore.check_complete();
+        if !self.is_whole_cluster() {
+            return earlier_restore;
+        }
+        if self.is_dry_run || earlier_restore.is_err() {
+            return Ok(());
+        }
+        match namespaces_with_data(backups).await?.first() {
+            None => Ok(()),
+            Some(name) => Err(RegionError::Conflict(format!(
+                "a whole backup can only be restored into an empty cluster, but this cluster has data \
+                 in {name}: nothing was changed; restore single namespaces instead"
+            ))),
+        }
     }
 
     pub(super) fn is_repeated_by(&self, other: &Self) -> bool {
@@ -313,6 +305,10 @@ impl<'a> Restore<'a> {
                     "the backup has nothing under {source}/{prefix} at that time, so nothing was changed: check the name and the time"
                 )));
             }
+            if self.settings.get(source).bucket.is_some() {
+                Namespace::bucket(None, destination.unqualified_name())
+                    .map_err(|error| BackupError::Rejected(format!("nothing was changed: {error}")))?;
+            }
             return Ok(vec![reconciler(source, prefix, destination)]);
         }
         let mut names: BTreeSet<Namespace> = stored.iter().map(Namespace::without_generation).collect();
@@ -384,13 +380,13 @@ impl<'a> Restore<'a> {
         reconcilers: &[Reconciler<'_>],
         keys: Vec<Event>,
     ) -> Result<(), BackupError> {
-        let (iam, is_closed) = (
+        let (iam, closes_cluster) = (
             &self.backups.jobs.iam,
             self.request.is_whole_cluster() && !self.request.is_dry_run,
         );
-        if is_closed {
+        if closes_cluster {
             // Clients may have written since the request.
-            self.request.clone().prepare(self.backups).await?;
+            self.request.check_destination(self.backups).await?;
             iam.write_all(vec![RestoreState::write(job.id.0, true)]).await?;
             self.wait_for_replication().await?;
         }
@@ -402,7 +398,7 @@ impl<'a> Restore<'a> {
             }
             self.configure(&reconciler.destination, after).await?;
         }
-        if is_closed {
+        if closes_cluster {
             for key in keys {
                 self.system_reconciler().write(&key).await?;
             }
@@ -538,7 +534,8 @@ impl<'a> Restore<'a> {
         namespace: &Namespace,
         action: Action,
     ) -> Result<QueryResult, RegionError> {
-        // Only the store itself may use a closed cluster, and only clients may use another region.
+        // A full restore closes the cluster to every principal except `Store`. A live restore needs
+        // `Operator`, because requests from `Store` are never forwarded to a home region.
         let principal = if self.request.is_whole_cluster() {
             Principal::Store
         } else {

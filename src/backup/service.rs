@@ -13,7 +13,7 @@ use crate::backup::error::BackupError;
 use crate::backup::jobs::{Job, JobKind, Jobs, Progress};
 use crate::backup::manifest::Manifest;
 use crate::backup::prune::prune;
-use crate::backup::restore::Restore;
+use crate::backup::restore::{Restore, RestoreScope};
 use crate::backup::target::Target;
 use crate::backup::verify::verify;
 use crate::catalog::access::AccessCatalog;
@@ -120,7 +120,11 @@ impl Backups {
             )));
         }
         if let JobKind::Restore(request) = &mut kind {
-            request.prepare(self).await?;
+            request.check_destination(self).await?;
+            request.restores_settings = match &request.scope {
+                RestoreScope::Namespace { destination, .. } => !self.namespaces.is_configured(destination),
+                RestoreScope::Cluster { .. } => true,
+            };
         }
         self.jobs.submit(name, region, kind).await
     }

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::path::Path;
 
-use crate::backup::batch::{self, BatchReader, Blob, INDEX, Staging, merkle_root, pack_name};
+use crate::backup::batch::{self, BatchReader, Blob, INDEX, LocalBatchCopy, merkle_root, pack_name};
 use crate::backup::chunks::hash_of;
 use crate::backup::error::BackupError;
 use crate::backup::jobs::Progress;
@@ -77,9 +77,9 @@ async fn verify_batch(
 ) -> Result<Vec<Blob>, BackupError> {
     let (target, directory, index) = (&reader.target, batch::directory(batch.id), reader.index().await?);
     let local = target.local_path(&directory);
-    let staging = local
+    let local_copy = local
         .is_none()
-        .then(|| Staging::create(scratch, batch.id))
+        .then(|| LocalBatchCopy::create(scratch, batch.id))
         .transpose()?;
     let packs = index
         .chunk_by(|one, next| one.pack == next.pack)
@@ -90,11 +90,14 @@ async fn verify_batch(
         reader.open(blobs, bytes.clone(), 0).await?;
         progress.advance(bytes.len() as u64);
         progress.add_bytes(bytes.len() as u64);
-        if let Some(staging) = &staging {
-            staging.write(&name, bytes).await?;
+        if let Some(local_copy) = &local_copy {
+            local_copy.write(&name, bytes).await?;
         }
     }
-    let path = staging.as_ref().map(|staging| staging.path.clone()).or(local);
+    let path = local_copy
+        .as_ref()
+        .map(|local_copy| local_copy.path.clone())
+        .or(local);
     if merkle_root(path.unwrap_or_default()).await? != batch.root {
         return Err(target.corrupt(
             &directory,

@@ -93,6 +93,7 @@ pub(crate) struct JobArgs {
   atoll backup restore --bucket photos --prefix 2026/ --into photos-copy --at 2027-01-31T12:00:00Z
   atoll backup restore --all
 The destination ends up equal to the backup, so keys that were created later are deleted.")]
+#[command(group = clap::ArgGroup::new("scope").args(["all", "namespace"]).required(true))]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
     job: JobArgs,
@@ -104,17 +105,12 @@ pub(crate) struct RestoreArgs {
     #[arg(long, conflicts_with_all = ["namespace", "prefix", "into", "keep_extra"])]
     all: bool,
     /// The namespace or bucket to restore, as NAME or TENANT/NAME
-    #[arg(
-        long,
-        visible_alias = "bucket",
-        value_name = "NAME",
-        required_unless_present = "all"
-    )]
+    #[arg(long, visible_alias = "bucket", value_name = "NAME")]
     namespace: Option<Namespace>,
     /// Restore only the keys with this prefix
     #[arg(long)]
     prefix: Option<String>,
-    /// Write to this namespace or bucket instead of the original
+    /// Write to this namespace or bucket instead of the original, as NAME or TENANT/NAME
     #[arg(long, value_name = "NAME")]
     into: Option<Namespace>,
     /// Show what would change, and change nothing

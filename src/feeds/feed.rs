@@ -51,7 +51,7 @@ pub(crate) struct Feed {
     /// The ends of the logs when the feed was opened.
     opened_at: Arc<Frontier>,
     /// The frontier whose timestamp is resolved next.
-    target: Arc<Frontier>,
+    pending_frontier: Arc<Frontier>,
     resolved: Hlc,
     /// Time since which no region has had one of the cursor's unconfirmed changes.
     missing_since: Option<Instant>,
@@ -90,7 +90,7 @@ impl Feed {
             last_read: PartitionId(0),
             read_locally: vec![None; frontier.position.len()],
             scan_key: Bytes::new(),
-            target: Arc::clone(&frontier),
+            pending_frontier: Arc::clone(&frontier),
             opened_at: frontier,
             resolved: Hlc::ZERO,
             missing_since: None,
@@ -220,11 +220,12 @@ impl Feed {
         self.check_unconfirmed()?;
         let is_snapshot = self.cursor.snapshot_from.is_some();
         let latest = self.feeds.frontier.lock().clone();
-        // A busy feed may never cover the latest frontier, so it keeps its target until it does.
+        // A busy feed may never reach the latest frontier, so the pending frontier is replaced only
+        // after the cursor has passed it. The second iteration checks the replacement.
         for _ in 0..2 {
-            if !is_snapshot && self.target.is_covered_by(&self.cursor.position) {
-                self.resolved = self.resolved.max(self.target.resolved);
-                self.target = Arc::clone(latest.as_ref().unwrap_or(&self.target));
+            if !is_snapshot && self.pending_frontier.is_covered_by(&self.cursor.position) {
+                self.resolved = self.resolved.max(self.pending_frontier.resolved);
+                self.pending_frontier = Arc::clone(latest.as_ref().unwrap_or(&self.pending_frontier));
             }
         }
         Ok(Checkpoint::new(self.encode_cursor(), self.resolved, is_snapshot))
@@ -241,7 +242,7 @@ impl Feed {
                         position.merge(&view.vector);
                     }
                 });
-            } else if !position.covers_all(&self.target.position[index]) {
+            } else if !position.covers_all(&self.pending_frontier.position[index]) {
                 self.watch.mark(partition);
             }
         }

@@ -114,7 +114,7 @@ impl Feeds {
         cursor.ok_or_else(|| {
             RegionError::Invalid(
                 "the cursor was altered, or belongs to another namespace or cluster: pass the cursor \
-                 of a checkpoint from this feed"
+                 of a checkpoint from this feed, or start from a snapshot if the cluster was restored"
                     .to_owned(),
             )
         })

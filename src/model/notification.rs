@@ -8,6 +8,7 @@ use strum::IntoEnumIterator as _;
 
 use crate::model::bucket::{self, Bucket};
 use crate::model::ids::{Key, SinkName};
+use crate::model::request::Operation;
 
 /// An S3 event type, named as in the `eventName` field of an event message.
 #[derive(
@@ -39,6 +40,24 @@ pub enum EventType {
 }
 
 impl EventType {
+    /// Returns the type of event that an operation causes. The S3 API refines the type according to
+    /// the request.
+    #[must_use]
+    pub fn for_operation(operation: &Operation) -> Option<Self> {
+        match operation {
+            Operation::PutObject { version, .. } | Operation::RestoreObject { version, .. } => {
+                Some(match version.is_delete_marker {
+                    true => Self::DeleteMarkerCreated,
+                    false => Self::Put,
+                })
+            }
+            Operation::RemoveObjectVersion { .. } => Some(Self::Delete),
+            Operation::TagObject { .. } => Some(Self::TaggingPut),
+            Operation::SetObjectAcl { .. } => Some(Self::AclPut),
+            _ => None,
+        }
+    }
+
     /// Returns whether a pattern such as `s3:ObjectCreated:*` includes this type.
     #[must_use]
     pub fn matches(self, pattern: &str) -> bool {
@@ -101,7 +120,7 @@ impl Rule {
     }
 }
 
-/// The request that caused an event. All fields are empty for a lifecycle expiration.
+/// The request that caused an event. All fields are empty for lifecycle expirations and restores.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Cause {
     pub principal: String,

@@ -122,8 +122,34 @@ impl ConfigFile {
         }
     }
 
+    /// Checks that this node can read the secret files that `config` adds. Files that are already
+    /// configured are not checked, so that a broken sink cannot block an unrelated reload.
+    fn check_new_secret_files(&self, config: &ClusterConfig) -> Result<(), String> {
+        let files_of = |config: &ClusterConfig| -> Vec<PathBuf> {
+            let written_here = config
+                .backups
+                .iter()
+                .filter(|backup| backup.region == Some(self.region));
+            let of_backups =
+                written_here.flat_map(|backup| [&backup.target.key_file, &backup.target.s3_credentials_file]);
+            let of_sinks = config.sinks.iter().map(|sink| &sink.secret_file);
+            of_backups.chain(of_sinks).flatten().cloned().collect()
+        };
+        let configured = files_of(&self.state.lock().config);
+        for path in files_of(config).iter().filter(|path| !configured.contains(path)) {
+            std::fs::File::open(path).map_err(|error| {
+                format!(
+                    "cannot read {}: {error}; install the file on this node first",
+                    path.display()
+                )
+            })?;
+        }
+        Ok(())
+    }
+
     fn try_reload(&self, members: &[String]) -> Result<(), String> {
         let config = (self.load)().map_err(|error| error_chain(&error))?;
+        self.check_new_secret_files(&config)?;
         let local = NodeName {
             cluster: config.cluster,
             region: self.region,

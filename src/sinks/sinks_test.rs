@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::net::TcpListener;
 
+use crate::backup::backup_test as backup;
 use crate::node::test_cluster::{TestCluster, check, until, wait_until};
 
 const RULE: &str = "<NotificationConfiguration><QueueConfiguration><Queue>arn:atoll:sqs:::hook</Queue>\
@@ -153,6 +154,32 @@ async fn rejected_events_become_dead_letters_that_can_be_replayed() {
     .await;
     webhook
         .expect(&["eu fine v", "eu poison v", "us fine v", "us poison v"])
+        .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn live_restore_sends_notifications() {
+    let target = tempfile::tempdir().unwrap();
+    let (webhook, tables) = Webhook::start(&backup::table(&target, backup::WRITER)).await;
+    let cluster = TestCluster::builder()
+        .region("us", 1)
+        .tables(&tables)
+        .start_with_bucket()
+        .await;
+    let node = &cluster[0];
+    node.s3("PUT /photos/lost.jpg", &[], "v").await.expect(200);
+    backup::run(node, "create").await;
+    let at = backup::restore_point(node).await;
+    node.s3("DELETE /photos/lost.jpg", &[], "").await.expect(204);
+    node.s3("PUT /photos/extra.jpg", &[], "v").await.expect(200);
+    node.s3("PUT /photos?notification", &[], RULE).await.expect(200);
+    backup::run(node, &format!("restore?namespace=photos&at={at}")).await;
+    webhook
+        .expect(&[
+            "us ObjectCreated:Put lost.jpg",
+            "us ObjectRemoved:Delete extra.jpg",
+        ])
         .await;
     cluster.stop().await;
 }

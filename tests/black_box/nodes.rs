@@ -238,6 +238,11 @@ async fn region_grows_and_shrinks_online() {
         })
         .collect();
     let url = us[0].url();
+    let sink = "[[sink]]\nname = 'hook'\nurl = 'http://localhost'\nsecret_file = '/no/secret'";
+    us[0].edit_config(|_| format!("{single_node_config}\n{sink}"));
+    atoll(&["config", "reload", "--endpoint", &url])
+        .expect(1)
+        .expect_stderr(&["cannot read /no/secret"]);
     us[0].edit_config(|_| single_node_config.replace("us-east", "us-west"));
     atoll(&["config", "reload", "--endpoint", &url])
         .expect(1)

@@ -209,23 +209,14 @@ impl Call {
         key: &Key,
         operation: &Operation,
     ) -> Vec<Notification> {
-        let event = match operation {
-            Operation::PutObject { version, .. } if version.is_delete_marker => {
-                EventType::DeleteMarkerCreated
-            }
-            Operation::PutObject { .. } if self.form.get().is_some() => EventType::Post,
-            Operation::PutObject { .. } if self.head.method == Method::POST => {
-                EventType::CompleteMultipartUpload
-            }
-            Operation::PutObject { .. } if self.head.headers.contains_key("x-amz-copy-source") => {
-                EventType::Copy
-            }
-            Operation::PutObject { .. } => EventType::Put,
-            Operation::RemoveObjectVersion { .. } => EventType::Delete,
-            Operation::TagObject { .. } if self.head.method == Method::DELETE => EventType::TaggingDelete,
-            Operation::TagObject { .. } => EventType::TaggingPut,
-            Operation::SetObjectAcl { .. } => EventType::AclPut,
-            _ => return Vec::new(),
+        let head = &self.head;
+        let event = match EventType::for_operation(operation) {
+            Some(EventType::Put) if self.form.get().is_some() => EventType::Post,
+            Some(EventType::Put) if head.method == Method::POST => EventType::CompleteMultipartUpload,
+            Some(EventType::Put) if head.headers.contains_key("x-amz-copy-source") => EventType::Copy,
+            Some(EventType::TaggingPut) if head.method == Method::DELETE => EventType::TaggingDelete,
+            Some(event) => event,
+            None => return Vec::new(),
         };
         Notification::matching(bucket, key, event, || Cause {
             principal: owner_of(self.authorized().caller.principal),

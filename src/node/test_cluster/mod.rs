@@ -139,12 +139,19 @@ impl ClusterBuilder {
         }
     }
 
-    /// Starts all nodes, as [`TestCluster::start_nodes`] does.
+    /// Starts all nodes, as [`TestCluster::start_nodes`] does, and waits for the initial resyncs.
+    /// Until then, a multi-node region can forward some requests to another region.
     pub(crate) async fn start(self) -> TestCluster {
         let mut cluster = self.prepare();
         let ids: Vec<NodeId> = cluster.disks.keys().copied().collect();
         let names: Vec<&str> = ids.iter().map(NodeId::as_str).collect();
         cluster.start_nodes(&names).await;
+        if cluster.config.regions().len() > 1 {
+            for node in cluster.nodes() {
+                let is_resynced = |id| node.handles().groups.is_resynced(id);
+                until(async || cluster.config.partitions.ids().all(is_resynced)).await;
+            }
+        }
         cluster
     }
 

@@ -201,7 +201,8 @@ class Cluster:
 
     def converge(self):
         """Waits until all regions have converged and no node is missing object chunks."""
-        self.run("digest", "--config", self.config, "--wait", TIMEOUT_SECONDS)
+        if len(self.regions) > 1:
+            self.run("digest", "--config", self.config, "--wait", TIMEOUT_SECONDS)
         remaining = math.inf
         while remaining > 0:
             # The timeout restarts whenever there is progress.

@@ -10,17 +10,13 @@ use std::sync::Arc;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 
-use crate::api::credentials::Identity;
-use crate::api::endpoints::{Handler, RouteMatch};
+use crate::api::endpoints::RouteMatch;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::relay::RelayedBy;
 use crate::api::state::Security;
 use crate::api::{access, path, traces};
 use crate::auth::audit::{AuditLog, Call, Client, Source};
-use crate::auth::session::Session;
 use crate::catalog::key_usage::TenantUsage;
-use crate::coordinator::relay::Target;
 use crate::model::access::{AccessKeyId, Principal, Role};
 use crate::model::limits;
 use crate::model::trace::{TraceContext, TraceId};
@@ -53,7 +49,7 @@ impl AuditedRequest {
     pub(crate) fn new(
         security: &Security,
         head: &Parts,
-        identity: &Identity,
+        principal: Principal,
         (required, writes): (Role, bool),
         is_security_event: bool,
         describe: impl FnOnce() -> Call,
@@ -64,20 +60,8 @@ impl AuditedRequest {
             return None;
         }
         let address = head.extensions.get::<IpAddr>().copied();
-        let (principal, user) = (
-            identity.principal,
-            identity.session.as_deref().and_then(Session::user),
-        );
         let (caller, key_info) = match principal {
             Principal::Key(id) => (id.to_string(), security.access.name_of(id)),
-            Principal::User(principal) => {
-                let grant = security.access.rules.providers.grant_of(principal);
-                let tenant = grant.and_then(|grant| grant.tenant);
-                (
-                    principal.id.to_string(),
-                    user.map(|user| (user.name.clone(), tenant)),
-                )
-            }
             Principal::Operator => ("operator".to_owned(), None),
             Principal::Anonymous | Principal::Store => ("anonymous".to_owned(), None),
         };
@@ -85,7 +69,6 @@ impl AuditedRequest {
         let usage = requires_admin.then(|| security.access.usage(principal)).flatten();
         let client = match principal {
             Principal::Key(id) => Client::Authenticated(Some(id), tenant.flatten()),
-            Principal::User(user) => Client::User(user.id, tenant.flatten()),
             Principal::Operator => Client::Authenticated(None, None),
             Principal::Anonymous | Principal::Store => Client::Anonymous(address),
         };
@@ -94,7 +77,6 @@ impl AuditedRequest {
         let forwarded_for = forwarded_for.collect::<Vec<_>>().join(", ");
         let call = Call {
             who: caller,
-            subject: user.map(|user| format!("{}:{}", user.provider, user.subject)),
             name,
             tenant: tenant.flatten(),
             address,
@@ -239,7 +221,7 @@ pub(crate) struct AuditTrail<'a> {
     parts: &'a Parts,
     trace: Option<&'a TraceContext>,
     is_authenticating: bool,
-    identity: Identity,
+    principal: Principal,
     audited: Option<Box<AuditedRequest>>,
 }
 
@@ -252,18 +234,18 @@ impl<'a> AuditTrail<'a> {
     ) -> Self {
         Self {
             security,
-            route: route.filter(|route| !matches!(route.endpoint.handler, Handler::Auth(..))),
+            route,
             parts,
             trace,
             is_authenticating: true,
-            identity: Identity::ANONYMOUS,
+            principal: Principal::Anonymous,
             audited: None,
         }
     }
 
     /// Records the result of authentication.
-    pub(crate) fn identify(&mut self, identity: Identity) {
-        (self.identity, self.is_authenticating) = (identity, false);
+    pub(crate) fn identify(&mut self, principal: Principal) {
+        (self.principal, self.is_authenticating) = (principal, false);
         self.audited = self.describe(false);
     }
 
@@ -290,16 +272,11 @@ impl<'a> AuditTrail<'a> {
 
     fn describe(&self, is_security_event: bool) -> Option<Box<AuditedRequest>> {
         let (security, route, parts) = (self.security, self.route.as_ref()?, self.parts);
-        let role = match route.endpoint.path {
-            // Dashboards poll these endpoints, so they are logged like data requests.
-            "/v1/cluster/status" | "/v1/cluster/digest" if !is_security_event => Role::Reader,
-            _ => route.endpoint.required_role()?.0,
-        };
-        let required = (role, route.endpoint.verb.writes());
+        let required = (route.endpoint.required_role()?.0, route.endpoint.verb.writes());
         let call = || describe_call(security, route, parts, self.trace);
         let mut audited =
-            AuditedRequest::new(security, parts, &self.identity, required, is_security_event, call)?;
-        if self.identity.principal == Principal::Anonymous
+            AuditedRequest::new(security, parts, self.principal, required, is_security_event, call)?;
+        if self.principal == Principal::Anonymous
             && let Some((id, _)) = parts.headers.get(header::AUTHORIZATION).and_then(access::bearer)
         {
             audited.set_claimed_key(security, id);
@@ -334,8 +311,6 @@ fn describe_call(
     Call {
         action: route.endpoint.action(),
         resource: resource(route),
-        target: parts.extensions.get::<Target>().map(Target::to_string),
-        via: parts.extensions.get::<RelayedBy>().map(|by| by.0.to_string()),
         request: trace.map_or_else(random, |trace| trace.trace).to_string(),
         ..Call::default()
     }

@@ -6,6 +6,7 @@
 //! replication logic.
 
 mod args;
+mod backoff;
 mod certs;
 pub(crate) mod client;
 pub(crate) mod client_command;
@@ -58,7 +59,6 @@ pub(crate) mod fake_node;
 
 use std::process::ExitCode;
 
-use atoll_client::node::backoff;
 use clap::{Parser, Subcommand};
 
 use crate::cli::client_command::Context;
@@ -169,7 +169,7 @@ pub(crate) enum ClientCommand {
     /// Show or verify a node's audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
-    /// Log in with an access key or single sign-on
+    /// Save an access key for later commands
     Login(login::LoginArgs),
     /// Show a node's configuration, or reload regions.toml
     #[command(subcommand)]

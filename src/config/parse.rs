@@ -100,7 +100,6 @@ impl Source<'_> {
             objects: self.objects(&raw.objects)?,
             backups: self.backups(&raw.backup, &regions)?,
             sinks: self.sinks(&raw.sink)?,
-            oidc: self.providers(&raw.oidc)?,
             regions,
         })
     }

@@ -7,7 +7,6 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use crate::config::destinations::{RawBackup, RawSink};
-use crate::config::oidc::RawOidc;
 
 use super::link::{Bandwidth, Milliseconds, Percent};
 use super::options::{HttpsOptions, ProxyOptions};
@@ -48,8 +47,6 @@ pub(super) struct RawCluster {
     pub(super) backup: Vec<RawBackup>,
     #[serde(default)]
     pub(super) sink: Vec<RawSink>,
-    #[serde(default)]
-    pub(super) oidc: Vec<RawOidc>,
 }
 
 /// Unvalidated contents of the `[auth]` table.

@@ -285,7 +285,6 @@ mod tests {
                 region: "us".parse().unwrap(),
             };
             let entry = ConflictLogEntry {
-                content_type: None,
                 record: RecordId::new(
                     name.parse().unwrap(),
                     RecordType::Register,

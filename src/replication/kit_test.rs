@@ -338,9 +338,7 @@ impl TestNode {
         let mut builder = EntryBuilder::new(loaded.state, &rows);
         change(&mut builder);
         let now = self.handles.clock.now();
-        let built = builder
-            .finish(&mut loaded.digest, &hasher, now, &loaded.usage)
-            .unwrap();
+        let built = builder.finish(&mut loaded.digest, &hasher, now, &loaded.usage);
         store.write(&[built.writes], Durability::Synced).unwrap();
         self.handles
             .partitions

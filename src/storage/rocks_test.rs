@@ -46,7 +46,6 @@ fn open_creates_missing_column_families() {
         Family::Staging,
         Family::Chunks,
         Family::References,
-        Family::Search,
     ] {
         check_open_without_family(newer);
     }

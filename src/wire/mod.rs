@@ -31,7 +31,6 @@ pub mod namespace;
 pub mod pauses;
 pub mod raft;
 pub mod region_list;
-pub mod relay;
 pub mod requests;
 pub mod session;
 pub mod snapshot;

@@ -46,14 +46,12 @@ impl Partition {
         };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
         populate(&mut builder);
-        let built = builder
-            .finish(
-                &mut Digest::default(),
-                &RowHasher::default(),
-                now,
-                &Default::default(),
-            )
-            .unwrap();
+        let built = builder.finish(
+            &mut Digest::default(),
+            &RowHasher::default(),
+            now,
+            &Default::default(),
+        );
         let mutations = built.writes.iter().count();
         self.store.write(&[built.writes], Durability::Synced).unwrap();
         self.state = built.state;

@@ -11,7 +11,6 @@ pub mod purge;
 pub mod raft;
 pub mod references;
 pub mod row;
-pub mod search;
 pub mod staging;
 pub mod usage;
 

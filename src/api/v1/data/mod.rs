@@ -7,7 +7,7 @@
 mod batch;
 pub(crate) mod changes;
 mod counters;
-pub(in crate::api) mod data_headers;
+pub(super) mod data_headers;
 mod event_stream;
 mod flags;
 mod idempotency;
@@ -19,8 +19,6 @@ mod preconditions;
 mod registers;
 mod request;
 mod response;
-mod search;
-mod search_syntax;
 mod sets;
 pub(in crate::api) mod siblings;
 mod write_only;
@@ -64,7 +62,7 @@ pub(in crate::api) use operation_input::BuildOperation;
 pub(in crate::api) use response::{RenderRead, token_header};
 
 /// All data endpoints, with the most frequently used first.
-pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 9] = [
+pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 8] = [
     registers::ENDPOINTS,
     counters::ENDPOINTS,
     sets::ENDPOINTS,
@@ -73,7 +71,6 @@ pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 9] = [
     batch::ENDPOINTS,
     namespaces::ENDPOINTS,
     changes::ENDPOINTS,
-    search::ENDPOINTS,
 ];
 
 /// `Cache-Control` value for reads.

@@ -95,7 +95,9 @@ fn build(store: &MemoryStore, digest: &mut Digest, hasher: &RowHasher, writes: &
     let mut builder = EntryBuilder::new(state(), &rows);
     let added = builder.add_writes(replica("us-east"), Hlc(5000), now, writes);
     added.expect("the store is in memory");
-    builder.finish(digest, hasher, now, &NamespaceUsage::new())
+    builder
+        .finish(digest, hasher, now, &NamespaceUsage::new())
+        .expect("the store is readable")
 }
 
 #[divan::bench(args = [1, 64])]

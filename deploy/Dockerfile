@@ -12,7 +12,7 @@ WORKDIR /src
 COPY . .
 # If PGO or BOLT fails, the build skips that optimization. The binary then uses more CPU time.
 RUN scripts/pgo /linked \
-    || { cargo rustc --locked --release --bin atoll -- -C link-arg=-Wl,--emit-relocs && cp target/release/atoll /linked; }
+    || { cargo rustc --package atoll --locked --release --bin atoll -- -C link-arg=-Wl,--emit-relocs && cp target/release/atoll /linked; }
 RUN scripts/bolt /linked /atoll || strip --strip-all -o /atoll /linked
 RUN mkdir /data
 

@@ -43,7 +43,7 @@ fi
 # compiler invocation, which links the binary.
 build_release() {
   scripts/setup
-  cargo rustc --locked --release --bin atoll -- "$@"
+  cargo rustc --package atoll --locked --release --bin atoll -- "$@"
 }
 
 # cargo_test ARGUMENT...: runs `cargo test` with the profile and features that all test scripts

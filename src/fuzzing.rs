@@ -22,7 +22,7 @@ use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 use crate::model::record::Version;
 use crate::model::request::Operation;
 use crate::node::{Assembly, NodePorts, kit};
-use crate::partition::reading;
+use crate::partition::conflict_log;
 use crate::ports::entropy::SeededEntropy;
 use crate::storage::{self, Identity, TruncatedTail};
 use crate::transport;
@@ -90,7 +90,7 @@ pub fn context_text(versions: &[Version]) -> String {
 /// Decodes a conflict log cursor into the key at which the listing resumes.
 #[must_use]
 pub fn conflict_log_start(cursor: &str) -> Option<Vec<u8>> {
-    reading::start_after(cursor).ok()
+    conflict_log::start_after(cursor).ok()
 }
 
 /// Starts a single-node cluster with an in-memory store. Responses are deterministic on a runtime

@@ -164,8 +164,8 @@ groups:
 
       - alert: AtollServerErrors
         expr: |
-          sum by (region) (rate(atoll_requests_total{status=~"5..", status!="507"}[5m]))
-            / sum by (region) (rate(atoll_requests_total[5m])) > 0.01
+          sum by (region) (rate(atoll_requests_total{status=~"5..", status!="507", route!="relay"}[5m]))
+            / sum by (region) (rate(atoll_requests_total{route!="relay"}[5m])) > 0.01
         for: 2m
         labels: {severity: page}
         annotations:

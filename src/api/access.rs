@@ -2,9 +2,6 @@
 //!
 //! These checks run before the request is read or executed. Policies on records are evaluated after
 //! the request is parsed (`catalog/authorizer.rs`). The S3 equivalent is `s3/access.rs`.
-//!
-//! Clients send access keys as `Authorization: Bearer ID.SECRET`. Secrets are compared in constant
-//! time, and errors never echo the supplied credentials.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -14,13 +11,13 @@ use std::time::Duration;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, header};
 use tokio::time::{Instant, timeout_at};
 
+use crate::api::credentials::{self, Identity, Verified};
 use crate::api::endpoints::{Endpoint, Handler, RouteMatch};
 use crate::api::problem::{Code, Problem};
 use crate::api::server::{Encrypted, Owner};
 use crate::api::state::Security;
 use crate::api::{headers, path};
-use crate::auth::AuthKey;
-use crate::catalog::access::KeyHolder;
+use crate::auth::session::Session;
 use crate::catalog::authorizer::PolicyBudget;
 use crate::catalog::key_usage::{KeyUsage, TooManyRequests};
 use crate::model::access::{AccessKeyId, Grant, Principal, Resource, Role};
@@ -37,12 +34,23 @@ pub(crate) struct Caller {
     /// Usage counters of the access key, or those shared by all anonymous clients. `None` for
     /// operators and probes.
     pub(crate) usage: Option<Arc<KeyUsage>>,
+    /// `None` for anonymous clients, and for requests that carry the access key itself.
+    pub(crate) session: Option<Arc<Session>>,
+}
+
+impl Caller {
+    pub(crate) fn identity(&self) -> Identity {
+        Identity {
+            principal: self.principal,
+            session: self.session.clone(),
+        }
+    }
 }
 
 /// Returns the identity under which a client's connections count toward the connection limits.
 pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage>>) -> Owner {
     match (principal, usage.and_then(|usage| usage.share())) {
-        (Principal::Key(_), Some(share)) => Owner(Arc::as_ptr(share).addr()),
+        (Principal::Key(_) | Principal::User(_), Some(share)) => Owner(Arc::as_ptr(share).addr()),
         (Principal::Operator, _) => Owner::OPERATOR,
         _ => Owner::ANONYMOUS,
     }
@@ -51,7 +59,7 @@ pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage
 /// Authenticates the caller, resolves the namespace in the path, if any, and checks the caller's
 /// role.
 ///
-/// `principal` starts out anonymous and is set as soon as the caller is identified, even if the
+/// `identity` starts out anonymous and is set as soon as the caller is identified, even if the
 /// request is then rejected.
 ///
 /// # Errors
@@ -64,25 +72,20 @@ pub(crate) async fn check(
     security: &Security,
     route: &RouteMatch<'_>,
     headers: &HeaderMap,
-    principal: &mut Principal,
+    identity: &mut Identity,
 ) -> Result<(Caller, Option<Namespace>), Problem> {
     let Some((required, resource)) = route.endpoint.required_role() else {
         let anonymous = Caller {
             principal: Principal::Anonymous,
             grant: Grant::for_role(Role::Reader),
             usage: None,
+            session: None,
         };
         return Ok((anonymous, None));
     };
-    let access = &security.access;
-    let authorization = headers::single(headers, &header::AUTHORIZATION)?;
-    let caller = match (authorization, &access.rules.auth_key) {
-        (Some(authorization), Some(auth_key)) => {
-            authenticate(security, auth_key, authorization, principal).await?
-        }
-        // Without `auth.key` the node cannot verify credentials, so they grant no extra access.
-        _ => admit_anonymous(security, headers)?,
-    };
+    let verified = credentials::authenticate(security, headers, route.endpoint.verb.writes()).await?;
+    *identity = verified.caller.identity();
+    let caller = verified.admit(security)?;
     let namespace = match route.endpoint.handler {
         _ if !route.endpoint.is_in_namespace() => None,
         Handler::Namespaces(..) => Some(path::configurable(&caller.grant, route.params[0])?),
@@ -93,8 +96,8 @@ pub(crate) async fn check(
         return Ok((caller, namespace));
     }
     let (required, actual) = (required.name(), caller.grant.role.name());
-    let Principal::Key(id) = caller.principal else {
-        let hint = match authorization {
+    let Some(id) = caller.principal.username() else {
+        let hint = match headers.get(header::AUTHORIZATION) {
             Some(_) => {
                 "this node cannot verify access keys because it has no auth.key; copy that file \
                  from another node"
@@ -111,9 +114,18 @@ pub(crate) async fn check(
         Resource::Tenant => "",
         Resource::Namespace(_) => " for this namespace",
     };
+    let (kind, advice) = match caller.principal {
+        Principal::User(user) if security.access.rules.providers.needs_mfa(user) => {
+            ("user", "sign in with multi-factor authentication")
+        }
+        Principal::User(_) => ("user", "request access from an admin"),
+        _ => (
+            "access key",
+            "request another key from an admin (`atoll key create`)",
+        ),
+    };
     let detail = format!(
-        "this request requires the {required} role{scope}, which access key {id} does not have: \
-         request another key from an admin (`atoll key create`)"
+        "this request requires the {required} role{scope}, which {kind} {id} does not have: {advice}"
     );
     Err(Problem::new(Code::Forbidden, detail))
 }
@@ -165,6 +177,7 @@ pub(crate) fn check_policies(
         | Handler::Batch
         | Handler::Namespaces(..)
         | Handler::Feeds(..)
+        | Handler::Auth(..)
         | Handler::Probe(_) => {
             return Ok(Some(context));
         }
@@ -194,7 +207,7 @@ pub(crate) fn check_policies(
     Err(Problem::new(Code::Forbidden, detail))
 }
 
-const CREDENTIALS_HINT: &str = "send `Authorization: Bearer ID.SECRET`, or use `atoll login`";
+pub(super) const CREDENTIALS_HINT: &str = "send `Authorization: Bearer ID.SECRET`, or use `atoll login`";
 const AUTH_KEY_MISSING: &str = "this cluster uses access keys, but this node has no auth.key to verify them: copy auth.key \
      from another node into this node's certificate directory and restart, or set \
      `auth.anonymous` in regions.toml to allow anonymous access (docs/guides/security.md)";
@@ -206,54 +219,6 @@ pub(super) fn bearer(value: &HeaderValue) -> Option<(&str, &str)> {
     parts.filter(|_| scheme.eq_ignore_ascii_case("Bearer"))
 }
 
-/// Authenticates an access key, or an operator login derived from `auth.key`.
-async fn authenticate(
-    security: &Security,
-    auth_key: &AuthKey,
-    authorization: &HeaderValue,
-    principal: &mut Principal,
-) -> Result<Caller, Problem> {
-    let (name, secret) = bearer(authorization).ok_or_else(|| {
-        Problem::unauthenticated(format!(
-            "the Authorization header does not contain an access key: {CREDENTIALS_HINT}"
-        ))
-    })?;
-    let now = security.clock.now();
-    let Some(id) = AccessKeyId::parse(name) else {
-        let checked = auth_key.check_login(name, secret, now);
-        checked.map_err(|error| Problem::unauthenticated(error.to_string()))?;
-        *principal = Principal::Operator;
-        return Ok(Caller {
-            principal: *principal,
-            grant: Grant::for_role(Role::Admin),
-            usage: None,
-        });
-    };
-    if !security.authorizer.can_validate_keys() {
-        return Err(Problem::unavailable(
-            "this node cannot verify the access key because it is still syncing from other \
-             regions, or has received nothing from them for longer than [auth] max_iam_age_ms: \
-             try another region, or log in with auth.key",
-        ));
-    }
-    let holder = match security.access.authenticate(id, secret, now) {
-        None => {
-            let lookup = || security.access.authenticate(id, secret, security.clock.now());
-            Box::pin(wait_for_key(security, id, lookup)).await
-        }
-        holder => holder,
-    };
-    let holder = holder.ok_or_else(|| {
-        // Do not reveal whether the ID or the secret is wrong.
-        Problem::unauthenticated(
-            "the access key is unknown or no longer valid: check the key (`atoll key list`), or \
-             request another from an admin",
-        )
-    })?;
-    *principal = Principal::Key(id);
-    admit_key(security, id, holder)
-}
-
 /// Checks the credentials of a long-running request again, and returns their current grant. Does
 /// not count against rate limits.
 pub(super) fn reauthenticate(
@@ -262,35 +227,21 @@ pub(super) fn reauthenticate(
     authorization: Option<&HeaderValue>,
 ) -> Result<Grant, Problem> {
     let (access, now) = (&security.access, security.clock.now());
-    let (name, secret) = authorization.and_then(bearer).unwrap_or_default();
-    let grant = match (caller.principal, &access.rules.auth_key) {
+    let (_, secret) = authorization.and_then(bearer).unwrap_or_default();
+    let grant = match (caller.principal, &caller.session) {
         (Principal::Key(_), _) if !security.authorizer.can_validate_keys() => {
             return Err(Problem::unavailable(
                 "this node can no longer verify access keys: try another region",
             ));
         }
-        (Principal::Key(id), _) => access.authenticate(id, secret, now).map(|holder| holder.grant),
-        (Principal::Operator, Some(auth_key)) => auth_key
-            .check_login(name, secret, now)
-            .ok()
-            .map(|()| caller.grant.clone()),
+        (_, Some(session)) => Verified::session(security, session).map(|verified| verified.caller.grant),
+        (Principal::Key(id), None) => access.authenticate(id, secret, now).map(|holder| holder.grant),
         _ => access.anonymous_role().map(Grant::for_role),
     };
     grant.ok_or_else(|| {
         Problem::unauthenticated(
             "the credentials have expired or were revoked: reconnect with a valid access key",
         )
-    })
-}
-
-/// Admits a request from an authenticated access key, subject to the key's rate limit.
-pub(super) fn admit_key(security: &Security, id: AccessKeyId, holder: KeyHolder) -> Result<Caller, Problem> {
-    let counted = security.rate_limiter.count_request(holder.limit, &holder.usage);
-    counted.map_err(too_many_requests)?;
-    Ok(Caller {
-        principal: Principal::Key(id),
-        grant: holder.grant,
-        usage: Some(holder.usage),
     })
 }
 
@@ -332,8 +283,8 @@ static PROXY_HEADERS: [HeaderName; 6] = [
     HeaderName::from_static("x-real-ip"),
 ];
 
-/// Admits a request from an anonymous client.
-pub(super) fn admit_anonymous(security: &Security, headers: &HeaderMap) -> Result<Caller, Problem> {
+/// Checks that a request without credentials may use the anonymous role.
+pub(super) fn verify_anonymous(security: &Security, headers: &HeaderMap) -> Result<Verified, Problem> {
     let access = &security.access;
     let rules = &access.rules;
     let role = access.anonymous_role().ok_or_else(|| {
@@ -344,19 +295,7 @@ pub(super) fn admit_anonymous(security: &Security, headers: &HeaderMap) -> Resul
     })?;
     check_proxy(rules.allowed_hosts.is_some(), headers)?;
     check_cross_site(rules.allowed_hosts.as_deref(), headers)?;
-    admit_anonymous_with(security, Grant::for_role(role))
-}
-
-/// Admits an anonymous client with `grant`, subject to the shared rate limit.
-pub(super) fn admit_anonymous_with(security: &Security, grant: Grant) -> Result<Caller, Problem> {
-    let (access, limiter) = (&security.access, &security.rate_limiter);
-    let counted = limiter.count_request(access.rules.anonymous_limit, &access.anonymous_usage);
-    counted.map_err(too_many_requests)?;
-    Ok(Caller {
-        principal: Principal::Anonymous,
-        grant,
-        usage: Some(Arc::clone(&access.anonymous_usage)),
-    })
+    Ok(Verified::anonymous(security, Grant::for_role(role)))
 }
 
 /// Rejects proxied requests if the node is meant for local clients only, because a proxy can

@@ -30,7 +30,7 @@ use crate::wire::access_key;
 use crate::wire::requests::{PeerRequest, decode_response};
 
 /// Initial time of the node's clock, in seconds since the Unix epoch.
-const START_SECONDS: u64 = 1_750_000_000;
+pub(super) const START_SECONDS: u64 = 1_750_000_000;
 
 /// Longer than any wait in the tests, but shorter than the lifetime of a login token.
 pub(super) const MAX_IAM_AGE: Duration = Duration::from_secs(6 * 3600);
@@ -62,6 +62,7 @@ impl AuthServer {
             anonymous_role,
             auth_key: Some(Arc::new(auth_key)),
             max_iam_age: MAX_IAM_AGE,
+            providers: Arc::clone(&ports.access.providers),
             ..AccessRules::default()
         };
         let ports = NodePorts { access, ..ports };

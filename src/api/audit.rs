@@ -10,13 +10,17 @@ use std::sync::Arc;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 
-use crate::api::endpoints::RouteMatch;
+use crate::api::credentials::Identity;
+use crate::api::endpoints::{Handler, RouteMatch};
 use crate::api::problem::Problem;
 use crate::api::query::Query;
+use crate::api::relay::RelayedBy;
 use crate::api::state::Security;
 use crate::api::{access, path, traces};
 use crate::auth::audit::{AuditLog, Call, Client, Source};
+use crate::auth::session::Session;
 use crate::catalog::key_usage::TenantUsage;
+use crate::coordinator::relay::Target;
 use crate::model::access::{AccessKeyId, Principal, Role};
 use crate::model::limits;
 use crate::model::trace::{TraceContext, TraceId};
@@ -49,7 +53,7 @@ impl AuditedRequest {
     pub(crate) fn new(
         security: &Security,
         head: &Parts,
-        principal: Principal,
+        identity: &Identity,
         (required, writes): (Role, bool),
         is_security_event: bool,
         describe: impl FnOnce() -> Call,
@@ -60,8 +64,20 @@ impl AuditedRequest {
             return None;
         }
         let address = head.extensions.get::<IpAddr>().copied();
+        let (principal, user) = (
+            identity.principal,
+            identity.session.as_deref().and_then(Session::user),
+        );
         let (caller, key_info) = match principal {
             Principal::Key(id) => (id.to_string(), security.access.name_of(id)),
+            Principal::User(principal) => {
+                let grant = security.access.rules.providers.grant_of(principal);
+                let tenant = grant.and_then(|grant| grant.tenant);
+                (
+                    principal.id.to_string(),
+                    user.map(|user| (user.name.clone(), tenant)),
+                )
+            }
             Principal::Operator => ("operator".to_owned(), None),
             Principal::Anonymous | Principal::Store => ("anonymous".to_owned(), None),
         };
@@ -69,6 +85,7 @@ impl AuditedRequest {
         let usage = requires_admin.then(|| security.access.usage(principal)).flatten();
         let client = match principal {
             Principal::Key(id) => Client::Authenticated(Some(id), tenant.flatten()),
+            Principal::User(user) => Client::User(user.id, tenant.flatten()),
             Principal::Operator => Client::Authenticated(None, None),
             Principal::Anonymous | Principal::Store => Client::Anonymous(address),
         };
@@ -77,6 +94,7 @@ impl AuditedRequest {
         let forwarded_for = forwarded_for.collect::<Vec<_>>().join(", ");
         let call = Call {
             who: caller,
+            subject: user.map(|user| format!("{}:{}", user.provider, user.subject)),
             name,
             tenant: tenant.flatten(),
             address,
@@ -221,7 +239,7 @@ pub(crate) struct AuditTrail<'a> {
     parts: &'a Parts,
     trace: Option<&'a TraceContext>,
     is_authenticating: bool,
-    principal: Principal,
+    identity: Identity,
     audited: Option<Box<AuditedRequest>>,
 }
 
@@ -234,18 +252,18 @@ impl<'a> AuditTrail<'a> {
     ) -> Self {
         Self {
             security,
-            route,
+            route: route.filter(|route| !matches!(route.endpoint.handler, Handler::Auth(..))),
             parts,
             trace,
             is_authenticating: true,
-            principal: Principal::Anonymous,
+            identity: Identity::ANONYMOUS,
             audited: None,
         }
     }
 
     /// Records the result of authentication.
-    pub(crate) fn identify(&mut self, principal: Principal) {
-        (self.principal, self.is_authenticating) = (principal, false);
+    pub(crate) fn identify(&mut self, identity: Identity) {
+        (self.identity, self.is_authenticating) = (identity, false);
         self.audited = self.describe(false);
     }
 
@@ -272,11 +290,16 @@ impl<'a> AuditTrail<'a> {
 
     fn describe(&self, is_security_event: bool) -> Option<Box<AuditedRequest>> {
         let (security, route, parts) = (self.security, self.route.as_ref()?, self.parts);
-        let required = (route.endpoint.required_role()?.0, route.endpoint.verb.writes());
+        let role = match route.endpoint.path {
+            // Dashboards poll these endpoints, so they are logged like data requests.
+            "/v1/cluster/status" | "/v1/cluster/digest" if !is_security_event => Role::Reader,
+            _ => route.endpoint.required_role()?.0,
+        };
+        let required = (role, route.endpoint.verb.writes());
         let call = || describe_call(security, route, parts, self.trace);
         let mut audited =
-            AuditedRequest::new(security, parts, self.principal, required, is_security_event, call)?;
-        if self.principal == Principal::Anonymous
+            AuditedRequest::new(security, parts, &self.identity, required, is_security_event, call)?;
+        if self.identity.principal == Principal::Anonymous
             && let Some((id, _)) = parts.headers.get(header::AUTHORIZATION).and_then(access::bearer)
         {
             audited.set_claimed_key(security, id);
@@ -311,6 +334,8 @@ fn describe_call(
     Call {
         action: route.endpoint.action(),
         resource: resource(route),
+        target: parts.extensions.get::<Target>().map(Target::to_string),
+        via: parts.extensions.get::<RelayedBy>().map(|by| by.0.to_string()),
         request: trace.map_or_else(random, |trace| trace.trace).to_string(),
         ..Call::default()
     }

@@ -13,7 +13,7 @@ use std::time::Instant;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -22,6 +22,7 @@ use tracing::Instrument as _;
 use crate::admission::{Admission, Admissions};
 use crate::api::audit::AuditTrail;
 use crate::api::body::RequestBody;
+use crate::api::credentials::Identity;
 use crate::api::endpoints::{Handler, RouteMatch, Verb};
 use crate::api::headers::ATOLL_REGION;
 use crate::api::http_request::{self, HttpRequest};
@@ -29,9 +30,10 @@ use crate::api::observer::RequestObserver;
 use crate::api::problem::{Code, HttpResult, Problem};
 use crate::api::query::Query;
 use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
-use crate::api::v1::data;
-use crate::api::{ObservedRequest, RequestKind, access, responses, routes, server, traces};
-use crate::model::access::{AccessKeyId, Principal};
+use crate::api::v1::{auth, data};
+use crate::api::{ObservedRequest, RequestKind, access, relay, responses, routes, server, traces};
+use crate::coordinator::relay::Target;
+use crate::model::access::AccessKeyId;
 use crate::model::session::Consistency;
 use crate::model::trace::TraceContext;
 use crate::supervision::panic_text;
@@ -95,7 +97,10 @@ pub(crate) async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Re
         .headers_mut()
         .entry(&ATOLL_REGION)
         .or_insert_with(|| api.region_header.clone());
-    let kind = RequestKind::new(route.map(|route| route.index), verb, level.get().copied());
+    let kind = match parts.extensions.get::<Target>() {
+        Some(_) => RequestKind::for_relay(verb),
+        None => RequestKind::new(route.map(|route| route.index), verb, level.get().copied()),
+    };
     if let Some(trace) = &trace {
         traces::end(&api.tracer, trace, kind, response.status());
     }
@@ -168,9 +173,12 @@ async fn run(
     let Some(verb) = routed.verb.filter(|verb| endpoint.accepts(*verb)) else {
         return Err(method_not_allowed(&parts.method, endpoint.path));
     };
-    let mut principal = Principal::Anonymous;
-    let checked = access::check(&api.security, &route, &parts.headers, &mut principal).await;
-    trail.identify(principal);
+    if let Handler::Auth(_, handle) = endpoint.handler {
+        return Box::pin(auth::handle(api, (endpoint, handle), parts, body)).await;
+    }
+    let mut identity = Identity::ANONYMOUS;
+    let checked = access::check(&api.security, &route, &parts.headers, &mut identity).await;
+    trail.identify(identity);
     let (caller, namespace) = checked?;
     if !matches!(endpoint.handler, Handler::Probe(_)) {
         let owner = access::connection_owner(caller.principal, caller.usage.as_ref());
@@ -200,14 +208,33 @@ async fn run(
         body: &http_request::NO_BODY,
         admission: None,
     };
-    match endpoint.handler {
-        Handler::Probe(handle) => handle(&api.health, &http).await.map(responses::uncached),
+    execute(api, &http, &parts.extensions, body).await
+}
+
+/// Passes an authorized request to its handler, or to the node that `Atoll-Target` selects.
+async fn execute(
+    api: &NativeApi,
+    http: &HttpRequest<'_>,
+    extensions: &Extensions,
+    body: &mut RequestBody,
+) -> HttpResult {
+    if let Some(target) = extensions.get::<Target>() {
+        return relay::forward(api, *target, http, extensions, body).await;
+    }
+    match http.endpoint.handler {
+        Handler::Probe(handle) => handle(&api.health, http).await.map(responses::uncached),
         Handler::Operators(_, handle) | Handler::Admins(_, handle) => {
-            let (bytes, _admission) = read_admin_body(&api.cluster, &http, body).await?;
-            let http = HttpRequest { body: &bytes, ..http };
+            let (bytes, _admission) = read_admin_body(&api.cluster, http, body).await?;
+            // Bucket policies apply to a restored object even if the caller has no policy.
+            let context = access::policy_context(http.headers, extensions);
+            let http = HttpRequest {
+                body: &bytes,
+                context: Some(&context),
+                ..*http
+            };
             handle(&api.cluster, &http).await.map(responses::uncached)
         }
-        _ => data::handle(&api.data, &http, body).await,
+        _ => data::handle(&api.data, http, body).await,
     }
 }
 

@@ -12,6 +12,7 @@ use utoipa::openapi::{RefOr, Schema};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
 use crate::api::state::{ClusterApi, DataApi, HealthApi};
+use crate::api::v1::auth::AuthFn;
 use crate::api::v1::data::{BuildOperation, RenderRead};
 use crate::model::access::{Resource, Role};
 use crate::model::record::RecordType;
@@ -75,13 +76,17 @@ pub(crate) enum Handler {
     /// A namespace request, with its audit action name. Subject to load shedding, like record
     /// requests. Low-priority requests (`Atoll-Priority`) are shed first.
     Namespaces(&'static str, HandlerFn<DataApi>),
-    /// Reads a namespace's change feed, or manages its consumers.
+    /// Reads a change feed, manages its consumers, or searches a bucket. These handlers evaluate
+    /// bucket policies, so they always receive a policy context.
     Feeds(&'static str, HandlerFn<DataApi>),
     /// A cluster administration request, with its audit action name. Exempt from load shedding. The
     /// response is never cached.
     Operators(&'static str, HandlerFn<ClusterApi>),
     /// Like `Operators`, but for per-tenant resources. Tenant admins see only their tenant.
     Admins(&'static str, HandlerFn<ClusterApi>),
+    /// A request under `/v1/auth`. The handler authenticates and audits the request itself. The
+    /// role is the documented minimum, or `None` for a public endpoint.
+    Auth(Option<Role>, AuthFn),
     /// A probe, such as a health check, that accepts any caller and any query string. Exempt from
     /// load shedding. The response is never cached.
     Probe(HandlerFn<HealthApi>),
@@ -269,6 +274,7 @@ impl Endpoint {
             Handler::Namespaces(..) | Handler::Feeds(..) => Some((Role::Reader, Resource::Tenant)),
             Handler::Operators(..) => Some((Role::Admin, Resource::Cluster)),
             Handler::Admins(..) => Some((Role::Admin, Resource::Tenant)),
+            Handler::Auth(role, _) => role.map(|role| (role, Resource::Tenant)),
             Handler::Probe(_) => None,
         }
     }
@@ -295,6 +301,7 @@ impl Endpoint {
             | Handler::Admins(name, _) => {
                 return name.to_owned();
             }
+            Handler::Auth(..) => return "auth".to_owned(),
             Handler::Probe(_) => return "probe".to_owned(),
         };
         format!("{}.{name}", record_type.name())

@@ -7,8 +7,10 @@
 //! - `endpoints` and `routes`: the endpoint table
 //! - `state`: the components that each API uses
 //! - `dispatch`: the request pipeline
-//! - `access`: authentication and authorization
+//! - `credentials`, `cookies` and `access`: authentication and authorization
 //! - `audit`: audit logging
+//! - `relay`: execution on another node (`Atoll-Target`)
+//! - `console`: the web console's files
 //! - `path`, `query`, `headers` and `body`: request parsing
 //! - `problem` and `errors`: RFC 9457 error responses
 //! - `openapi`: the OpenAPI document
@@ -24,6 +26,9 @@ mod audit;
 #[cfg(test)]
 mod audit_test;
 mod body;
+mod console;
+mod cookies;
+mod credentials;
 #[cfg(test)]
 mod disclosure_test;
 mod dispatch;
@@ -46,6 +51,7 @@ mod policies_test;
 pub(crate) mod problem;
 pub(crate) mod query;
 mod redact;
+pub(crate) mod relay;
 mod responses;
 pub(crate) mod routes;
 pub mod s3;
@@ -63,16 +69,22 @@ mod traces;
 pub(crate) mod v1;
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::future::ready;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::Response;
+use axum::http::{HeaderValue, Response, header};
+use axum::response::IntoResponse as _;
+use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use tower::Service;
 
+use crate::api::console::stored_content::BrowserUse;
+use crate::api::problem::Problem;
 use crate::api::s3::state::S3Api;
+use crate::peers::request_handler::PeerRequestHandler;
 
 // The parsers of the data API that the fuzzer calls.
 #[cfg(feature = "testing")]
@@ -83,6 +95,7 @@ pub(crate) use v1::data::siblings::{encode_context, parse_context};
 pub(crate) use dispatch::NativeApi;
 pub use observer::{IgnoreRequests, ObservedRequest, RequestKind, RequestObserver};
 pub(crate) use openapi::DOCUMENT;
+pub use relay::DevCluster;
 pub(crate) use responses::region_header;
 pub use state::RenderMetrics;
 
@@ -90,6 +103,8 @@ pub use state::RenderMetrics;
 /// into it.
 #[derive(Clone)]
 pub struct ApiService(Arc<Apis>);
+
+type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
 struct Apis {
     native: Arc<NativeApi>,
@@ -107,6 +122,35 @@ impl ApiService {
         let (native, s3) = (Arc::new(native), Arc::new(s3));
         Self(Arc::new(Apis { native, s3 }))
     }
+
+    /// Returns the handler for requests that other nodes relay to this node.
+    pub(crate) fn relay_handler(&self) -> Weak<dyn PeerRequestHandler> {
+        Arc::<Apis>::downgrade(&self.0)
+    }
+
+    /// Starts a request that arrived on the HTTP port.
+    fn call_http_port(&self, mut request: Request) -> Result<ResponseFuture, Problem> {
+        if let Some(response) = console::serve(&request).transpose()? {
+            return Ok(Box::pin(ready(Ok(response))));
+        }
+        let browser = BrowserUse::of(request.headers())?;
+        let relay = &self.0.native.data.relay;
+        if let Some(target) = relay.target(request.uri().path(), request.headers())? {
+            request.extensions_mut().insert(target);
+        }
+        let request = s3::gateway::route(request);
+        let pending: ResponseFuture = match request.extensions().get::<s3::S3Port>().is_some() {
+            true => Box::pin(s3::handle(Arc::clone(&self.0.s3), request)),
+            false => Box::pin(dispatch::dispatch(Arc::clone(&self.0.native), request)),
+        };
+        let Some(browser) = browser else {
+            return Ok(pending);
+        };
+        Ok(Box::pin(pending.map_ok(move |mut response| {
+            browser.restrict(response.headers_mut());
+            response
+        })))
+    }
 }
 
 /// Routes requests without a router library, which would add a lookup to every request.
@@ -116,17 +160,24 @@ impl ApiService {
 impl Service<Request> for ApiService {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        let is_s3 = request.extensions().get::<s3::S3Port>().is_some();
-        match is_s3 {
-            true => Box::pin(s3::handle(Arc::clone(&self.0.s3), request)),
-            false => Box::pin(dispatch::dispatch(Arc::clone(&self.0.native), request)),
+        if request.extensions().get::<s3::S3Port>().is_some() {
+            return Box::pin(s3::handle(Arc::clone(&self.0.s3), request));
         }
+        let problem = match self.call_http_port(request) {
+            Ok(pending) => return pending,
+            Err(problem) => problem,
+        };
+        // The body has not been read, so the connection cannot be reused.
+        let problem = problem
+            .with_header(header::CONNECTION, HeaderValue::from_static("close"))
+            .with_header(headers::ATOLL_REGION.clone(), self.0.native.region_header.clone());
+        Box::pin(ready(Ok(problem.into_response())))
     }
 }

@@ -6,6 +6,7 @@ use axum::http::StatusCode;
 
 use crate::api::endpoints::Verb;
 use crate::api::routes;
+use crate::health::status::RequestTotals;
 use crate::model::session::Consistency;
 
 /// The metric labels of a request: endpoint, method and consistency level. Each combination maps to
@@ -36,11 +37,16 @@ impl RequestKind {
         Self::new(Some(routes::all().count()), verb, None)
     }
 
+    /// Returns the kind of a request that was relayed to another node, which counts it by route.
+    pub(crate) fn for_relay(verb: Option<Verb>) -> Self {
+        Self::new(Some(routes::all().count() + 1), verb, None)
+    }
+
     /// Returns the number of possible label combinations.
     #[must_use]
     pub fn count() -> usize {
-        // One extra slot for unmatched paths and one for S3.
-        (routes::all().count() + 2) * VERBS * LEVELS
+        // Unmatched paths, S3 and relayed requests each have an extra slot.
+        (routes::all().count() + 3) * VERBS * LEVELS
     }
 
     /// Returns the label combination with the given index, which must be less than [`Self::count`].
@@ -62,14 +68,14 @@ impl RequestKind {
     }
 
     /// Returns the path template, such as `/v1/data/{namespace}/registers/{key}`. Returns `s3` for
-    /// all S3 requests and `unmatched` for unknown paths.
+    /// all S3 requests, `relay` for relayed requests and `unmatched` for unknown paths.
     #[must_use]
     pub fn route(self) -> &'static str {
         let Some(index) = self.endpoint else {
             return "unmatched";
         };
-        let endpoint = routes::all().nth(index);
-        endpoint.map_or("s3", |endpoint| endpoint.path)
+        let mut names = routes::all().map(|endpoint| endpoint.path).chain(["s3"]);
+        names.nth(index).unwrap_or("relay")
     }
 
     /// Returns the method name, or `OTHER` for unsupported methods.
@@ -107,6 +113,11 @@ pub struct ObservedRequest {
 pub trait RequestObserver: Send + Sync + 'static {
     /// Records a completed request.
     fn observe(&self, request: &ObservedRequest);
+
+    /// Returns the totals over the data and S3 requests recorded so far.
+    fn totals(&self) -> RequestTotals {
+        RequestTotals::default()
+    }
 }
 
 /// An observer that does nothing.

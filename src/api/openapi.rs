@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use crate::api::endpoints::Parameter::{Choice, Number, Text};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, Schemas, Verb, reference};
 use crate::api::problem::{Code, PROBLEM_MEDIA_TYPE, ProblemSchema};
+use crate::api::relay::is_relayable;
 use crate::api::routes;
 use crate::model::access::Resource;
 use crate::model::record::RecordType;
@@ -50,6 +51,7 @@ fn document() -> Value {
                 "type": "http",
                 "scheme": "bearer",
                 "description": "An access key in the form `ID.SECRET`, as printed by `atoll key create`. \
+                    A JWT from a configured identity provider is also accepted. \
                      Not required if the node allows anonymous access. Each operation lists the \
                      required role; `cluster` means that the key must not belong to a tenant. \
                      Tenant keys refer to namespaces without the tenant prefix (`shop`). All \
@@ -59,6 +61,7 @@ fn document() -> Value {
         "tags": [
             {"name": "data", "description": "Records of all types, and their namespaces"},
             {"name": "cluster", "description": "Cluster status and administration, as seen from this node"},
+            {"name": "auth", "description": "Sign-in, sessions and presigned links"},
             {"name": "health", "description": "Probes, metrics and this document"},
         ],
     })
@@ -66,8 +69,10 @@ fn document() -> Value {
 
 fn operation(endpoint: &Endpoint, schemas: &mut Schemas) -> Value {
     let section = endpoint.path.split('/').nth(2).unwrap_or_default();
-    let tag = if ["data", "cluster"].contains(&section) {
+    let tag = if ["auth", "data", "cluster"].contains(&section) {
         section
+    } else if section == "topology" {
+        "cluster"
     } else {
         "health"
     };
@@ -193,6 +198,12 @@ const DATA_HEADERS: &[Parameter] = &[
     ),
 ];
 
+const TARGET: &[Parameter] = &[Text(
+    "Atoll-Target",
+    "`REGION` or `REGION/NODE`. Executes the request there, with the caller's credentials. \
+     Returns 404 if the target does not exist, and 503 if it is unreachable",
+)];
+
 const IDEMPOTENCY: &[Parameter] = &[Text(
     "Idempotency-Key",
     "A unique key of 1 to 128 bytes for this write. A retry in the same region within 24 hours \
@@ -215,6 +226,7 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
     let others = [
         (true, "query", endpoint.query),
         (true, "header", endpoint.headers),
+        (is_relayable(endpoint.path), "header", TARGET),
         (endpoint.has_entity_tag(), "header", conditions),
         (is_admitted, "header", DATA_HEADERS),
         (is_admitted && writes, "header", IDEMPOTENCY),
@@ -236,10 +248,11 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
 }
 
 fn is_admitted(endpoint: &Endpoint) -> bool {
-    !matches!(
-        endpoint.handler,
-        Handler::Operators(..) | Handler::Admins(..) | Handler::Probe(_)
-    )
+    endpoint.path != "/v1/topology"
+        && !matches!(
+            endpoint.handler,
+            Handler::Operators(..) | Handler::Admins(..) | Handler::Auth(..) | Handler::Probe(_)
+        )
 }
 
 #[expect(clippy::too_many_lines, reason = "a table with one entry per header")]
@@ -259,7 +272,7 @@ fn response_headers(endpoint: &Endpoint) -> Value {
     // Sessions do not cover namespace configuration.
     let is_record_request =
         is_admitted && !matches!(endpoint.handler, Handler::Namespaces(..) | Handler::Feeds(..));
-    let is_key_change = writes && matches!(endpoint.handler, Handler::Admins(..));
+    let is_key_change = writes && endpoint.path.starts_with("/v1/cluster/keys");
     add(true, "Atoll-Region", "The region that served the request");
     add(
         is_admitted,

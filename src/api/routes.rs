@@ -5,7 +5,7 @@
 
 use crate::api::endpoints::{Endpoint, RouteMatch, Verb};
 use crate::api::health;
-use crate::api::v1::{cluster, data};
+use crate::api::v1::{auth, cluster, data, topology};
 
 /// Returns the sections of the endpoint table. Record endpoints come first because they are
 /// requested most often.
@@ -16,6 +16,8 @@ fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
         cluster::backups::ENDPOINTS,
         cluster::consumers::ENDPOINTS,
         cluster::sinks::ENDPOINTS,
+        topology::ENDPOINTS,
+        auth::ENDPOINTS,
         health::ENDPOINTS,
     ];
     data::ENDPOINTS.iter().copied().chain(others)

@@ -1,10 +1,13 @@
 //! The settings and components that each API uses. A handler receives only the state of its API.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::api::relay::Relay;
+use crate::api::v1::auth::throttle::SignInThrottle;
 use crate::auth::audit::AuditLog;
 use crate::backup::Backups;
 use crate::catalog::access::AccessCatalog;
@@ -29,7 +32,7 @@ use crate::erasure::Erasures;
 use crate::feeds::Feeds;
 use crate::health::status::StatusReporter;
 use crate::model::ids::RegionId;
-use crate::objects::MissingObjects;
+use crate::objects::{MissingObjects, Objects};
 use crate::ports::clock::ClusterClock;
 use crate::ports::entropy::Entropy;
 use crate::sinks::Sinks;
@@ -49,6 +52,8 @@ pub(crate) struct ApiSettings {
     pub(crate) body_timeout: Duration,
     /// URL of the native API of every node in `regions.toml`, with the node's region.
     pub(crate) node_urls: Vec<(RegionId, String)>,
+    /// Zones in `regions.toml`, by node name.
+    pub(crate) zones: BTreeMap<String, String>,
     /// URL of this node's S3 endpoint. `None` if S3 is disabled.
     pub(crate) s3_url: Option<String>,
     /// Base domain for virtual-hosted-style S3 requests. `None` allows only path-style requests.
@@ -66,6 +71,7 @@ pub(crate) struct Security {
     pub(crate) access: Arc<AccessCatalog>,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) rate_limiter: Arc<RateLimiter>,
+    pub(crate) sign_ins: SignInThrottle,
     /// `None` if auditing is disabled.
     pub(crate) audit: Option<Arc<AuditLog>>,
     pub(crate) clock: Arc<ClusterClock>,
@@ -74,6 +80,7 @@ pub(crate) struct Security {
 
 /// State of the `/v1/data` handlers.
 pub(crate) struct DataApi {
+    pub(crate) relay: Relay,
     pub(crate) identity: NodeIdentity,
     pub(crate) settings: Arc<ApiSettings>,
     pub(crate) clock: Arc<ClusterClock>,
@@ -105,6 +112,8 @@ pub(crate) struct ClusterApi {
     pub(crate) departure_survey: Arc<DepartureSurvey>,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) missing_objects: MissingObjects,
+    pub(crate) objects: Objects,
+    pub(crate) security: Arc<Security>,
     pub(crate) region_admin: Arc<RegionAdmin>,
     pub(crate) erasures: Arc<Erasures>,
     pub(crate) backups: Arc<Backups>,

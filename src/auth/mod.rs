@@ -2,8 +2,8 @@
 //!
 //! The cluster secret encrypts access key secrets at rest. It signs access key records to prevent
 //! forgery, since any node can write those records. It also signs admin logins, so possession of
-//! the file grants admin access. See [`temporary`] for temporary credentials and [`audit`] for the
-//! audit log.
+//! the file grants admin access. See [`temporary`] for temporary credentials, [`session`] for
+//! sessions, [`oidc`] for single sign-on and [`audit`] for the audit log.
 //!
 //! To support rotation, the file holds numbered versions, one per line. The newest version protects
 //! new data, and older versions are kept to read existing data. Errors and debug output never
@@ -11,6 +11,10 @@
 
 pub mod audit;
 mod key_file;
+pub mod oidc;
+pub mod relay;
+pub mod session;
+pub(crate) mod sigv4;
 pub mod temporary;
 
 use std::path::Path;
@@ -81,12 +85,14 @@ pub enum RecordError {
 struct Version {
     number: u32,
     encryption_key: LessSafeKey,
+    relay_key: LessSafeKey,
     record_key: hmac::Key,
     login_key: hmac::Key,
     fingerprint_key: hmac::Key,
     audit_key: hmac::Key,
     token_key: hmac::Key,
     temporary_secret_key: hmac::Key,
+    ticket_key: hmac::Key,
 }
 
 impl Version {
@@ -100,12 +106,16 @@ impl Version {
             encryption_key: LessSafeKey::new(
                 sealing.expect("an HMAC-SHA256 tag has the length of an AES-256 key"),
             ),
+            relay_key: UnboundKey::new(&AES_256_GCM, derive("atoll encrypts relayed requests").as_ref())
+                .map(LessSafeKey::new)
+                .expect("an HMAC-SHA256 tag has the length of an AES-256 key"),
             record_key: signing("atoll signs records of keys"),
             login_key: signing("atoll signs logins"),
             fingerprint_key: signing("atoll compares secrets of keys"),
             audit_key: signing("atoll proves lines of audit logs"),
             token_key: signing("atoll signs tokens of temporary keys"),
             temporary_secret_key: signing("atoll derives secrets of temporary keys"),
+            ticket_key: signing("atoll encrypts tickets"),
         }
     }
 }
@@ -311,8 +321,8 @@ impl AuthKey {
         format!("{name}.{}", URL_SAFE_NO_PAD.encode(proof))
     }
 
-    /// Verifies the signature and expiry of an admin login.
-    pub fn check_login(&self, name: &str, proof: &str, now: WallTime) -> Result<(), LoginError> {
+    /// Verifies the signature and expiry of an admin login, and returns its expiry time.
+    pub fn check_login(&self, name: &str, proof: &str, now: WallTime) -> Result<WallTime, LoginError> {
         let parts = name
             .strip_prefix(LOGIN_PREFIX)
             .and_then(|rest| rest.split_once('-'));
@@ -332,7 +342,7 @@ impl AuthKey {
         if expiry - now > 2 * limits::LOGIN_SECONDS {
             return Err(LoginError::TooLong);
         }
-        Ok(())
+        Ok(WallTime::from_millis(expiry * 1000))
     }
 }
 
@@ -403,7 +413,10 @@ mod tests {
             );
             let login = other.log_in(UNIX_EPOCH);
             let (name, proof) = login.split_once('.').unwrap();
-            assert_eq!(auth_key.check_login(name, proof, wall(1)), Ok(()));
+            assert_eq!(
+                auth_key.check_login(name, proof, wall(1)),
+                Ok(wall(limits::LOGIN_SECONDS))
+            );
         }
         assert!(before.open(id, &after.seal(id, &secret)).is_none());
         let mut corrupt = sealed;
@@ -454,7 +467,7 @@ mod tests {
             ("admin-1", now, Err(LoginError::Unknown)),
             ("", now, Err(LoginError::Unknown)),
         ] {
-            let checked = auth_key.check_login(name, proof, wall(seconds));
+            let checked = auth_key.check_login(name, proof, wall(seconds)).map(drop);
             assert_eq!(checked, expected, "{name} {seconds}");
         }
         for proof in ["", "é", &new_secret()] {

@@ -12,8 +12,8 @@ use data_encoding::HEXLOWER;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
+use crate::auth::session::Parent;
 use crate::auth::{ANONYMOUS_SECRET, AuthKey, Version};
-use crate::model::access::AccessKeyId;
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::policy::Policy;
@@ -22,18 +22,17 @@ use crate::wire::codec;
 
 /// Access key ID prefix reserved for temporary credentials.
 pub const ID_PREFIX: &str = "temp";
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 
 /// Publicly known signing key for nodes without an `auth.key`. Tokens signed with this key grant
 /// only anonymous access. Its version number is 0, which never occurs in a key file.
 static ANONYMOUS_VERSION: LazyLock<Version> = LazyLock::new(|| Version::new(0, ANONYMOUS_SECRET.as_bytes()));
 
 /// The contents of a session token. The token grants no permissions of its own. Each request is
-/// checked against the current permissions of the access key that issued the token.
+/// checked against the current permissions of its parent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TemporaryKey {
-    /// The access key that issued the credentials. `None` if a node without access keys issued them
-    /// to an anonymous client.
+    /// `None` if the credentials were issued to an anonymous client.
     pub parent: Option<Parent>,
     /// Session name recorded in the audit log.
     pub session: String,
@@ -41,15 +40,6 @@ pub struct TemporaryKey {
     pub until: WallTime,
     /// Session policy that further restricts the permissions of the issuing access key.
     pub policy: Option<Policy>,
-}
-
-/// The access key that issued temporary credentials.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Parent {
-    pub id: AccessKeyId,
-    /// Hash of the access key secret that was used to request the temporary credentials. Ensures
-    /// that rotating a stolen secret also invalidates the credentials obtained with it.
-    secret_hash: [u8; 32],
 }
 
 /// Temporary credentials as returned to the client.
@@ -114,6 +104,10 @@ impl TemporaryKey {
         hmac::verify(&version.token_key, &signed.key, &signed.proof).map_err(|_| TokenError::Unknown)?;
         let key: Self =
             codec::decode_versioned("a token", FORMAT, &signed.key).map_err(|_| TokenError::Unknown)?;
+        // Anyone can sign with the publicly known key.
+        if auth_key.is_none() && key.parent.is_some() {
+            return Err(TokenError::Unknown);
+        }
         // The expiry time is exclusive.
         if key.until <= now {
             return Err(TokenError::Expired);
@@ -124,16 +118,6 @@ impl TemporaryKey {
             return Err(TokenError::TooLong);
         }
         Ok((key, derive_secret(version, &signed)))
-    }
-}
-
-impl Parent {
-    /// Creates a reference to the issuing access key from its ID and one of its secrets. Only a
-    /// hash of the secret is kept. The hash is safe to expose, because the secret has 256 random
-    /// bits.
-    pub fn new(id: AccessKeyId, secret: &str) -> Self {
-        let secret_hash = blake3::derive_key("atoll names the secret of a parent key", secret.as_bytes());
-        Self { id, secret_hash }
     }
 }
 
@@ -162,7 +146,7 @@ mod tests {
 
     fn temporary() -> TemporaryKey {
         TemporaryKey {
-            parent: Some(Parent::new(new_key_id(), "secret")),
+            parent: Some(Parent::key(new_key_id(), "secret")),
             session: "job".to_owned(),
             until: WallTime::from_millis(END_MS),
             policy: None,
@@ -222,6 +206,7 @@ mod tests {
             );
         }
         let anonymous = temporary().issue(None);
+        assert_eq!(read(None, &anonymous, END_MS - 1), Err(TokenError::Unknown));
         assert_eq!(
             read(Some(&auth_key), &anonymous, END_MS - 1),
             Err(TokenError::Unknown)

@@ -109,6 +109,9 @@ async fn whole_backup_is_restored_into_a_cluster_of_another_shape() {
         .expect(200);
     write_all_types(&source[0], "k", "in the snapshot").await;
     put(&source[0], "k", "first").await;
+    source[0]
+        .write("PUT /v1/data/photos", r#"{"search_index": true}"#)
+        .await;
     for (namespace, settings) in SETTINGS {
         source[0]
             .write(&format!("PUT /v1/data/{namespace}"), settings)
@@ -147,6 +150,10 @@ async fn whole_backup_is_restored_into_a_cluster_of_another_shape() {
     for node in clone.nodes() {
         assert_eq!([node.rows("shop").await, node.rows("photos").await], expected);
         assert!(has_object(node, "k", "second").await);
+        let found = node
+            .api("GET /v1/data/photos/search?q=size=200000", &[], "")
+            .await;
+        assert_eq!(found.expect(200).json()["objects"][0]["key"], "k");
         for (namespace, settings) in SETTINGS {
             let read = node
                 .api(&format!("GET /v1/data/{namespace}/registers/k"), &[], "")

@@ -10,10 +10,11 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+use crate::auth::oidc::Providers;
 use crate::auth::{AuthKey, RecordError, SecretFingerprint};
 use crate::catalog::key_usage::{KeyUsage, TenantUsage};
 use crate::catalog::system_records::{Catalog, read_all};
-use crate::model::access::{AccessKey, AccessKeyId, Grant, Principal, Role};
+use crate::model::access::{AccessKey, AccessKeyId, Grant, Principal, Role, RuleId};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::rate_limit::RateLimit;
@@ -45,6 +46,8 @@ pub struct AccessRules {
     /// How long access keys stay valid without contact with another region. The limit exists
     /// because keys may have been revoked elsewhere in the meantime. Zero means no limit.
     pub max_iam_age: Duration,
+    /// Identity providers for single sign-on.
+    pub providers: Arc<Providers>,
 }
 
 impl Default for AccessRules {
@@ -56,6 +59,7 @@ impl Default for AccessRules {
             allowed_hosts: None,
             auth_key: None,
             max_iam_age: Duration::ZERO,
+            providers: Arc::default(),
         }
     }
 }
@@ -131,6 +135,8 @@ pub struct AccessCatalog {
     keys: RwLock<BTreeMap<AccessKeyId, KnownKey>>,
     /// Resource accounting for every tenant that has ever had a key.
     tenants: Mutex<BTreeMap<Tenant, Arc<TenantUsage>>>,
+    /// Resource accounting for each claim mapping rule, shared by the users that it matches.
+    users: BTreeMap<RuleId, Arc<KeyUsage>>,
     pending: Arc<Mutex<PendingKeyUpdates>>,
     /// Set if the cluster has access keys but this node has no `auth.key`. The node then denies
     /// access instead of skipping authentication.
@@ -145,7 +151,7 @@ impl AccessCatalog {
         started_at: Tick,
         violations: Arc<Violations>,
     ) -> Result<Self, ReadError> {
-        let catalog = Self {
+        let mut catalog = Self {
             anonymous_usage: Arc::new(KeyUsage::for_anonymous(rules.auth_key.is_some())),
             rules,
             started_at,
@@ -153,9 +159,15 @@ impl AccessCatalog {
             violations,
             keys: RwLock::default(),
             tenants: Mutex::default(),
+            users: BTreeMap::new(),
             pending: Arc::default(),
             is_missing_auth_key: AtomicBool::new(false),
         };
+        for (index, rule) in catalog.rules.providers.rules().enumerate() {
+            let tenant = rule.grant.tenant.map(|tenant| catalog.tenant_usage(tenant));
+            let usage = KeyUsage::for_client(format!("oidc.rule {}", index + 1), tenant);
+            catalog.users.entry(rule.id).or_insert_with(|| Arc::new(usage));
+        }
         catalog.load_accepted_keys(store)?;
         read_all(&catalog, store)?;
         Ok(catalog)
@@ -333,6 +345,7 @@ impl AccessCatalog {
         let key_usage = match principal {
             Principal::Store | Principal::Operator => return None,
             Principal::Anonymous => None,
+            Principal::User(user) => self.users.get(&user.rule).cloned(),
             Principal::Key(id) => self.keys.read().get(&id).and_then(|known| known.usage.clone()),
         };
         key_usage.or_else(|| Some(Arc::clone(&self.anonymous_usage)))
@@ -442,7 +455,7 @@ impl Catalog for AccessCatalog {
         let usage = known.and_then(|known| known.usage.clone());
         let usage = usage.unwrap_or_else(|| {
             let tenant = key.grant.tenant.map(|tenant| self.tenant_usage(tenant));
-            Arc::new(KeyUsage::for_key(id, &key.name, tenant))
+            Arc::new(KeyUsage::for_client(format!("{id} ({})", key.name), tenant))
         });
         let known = KnownKey {
             usage: (!key.is_revoked).then_some(usage),

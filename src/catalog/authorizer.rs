@@ -106,6 +106,7 @@ impl Authorizer {
     ///
     /// An unknown access key is accepted, because a new key may not have reached this node yet. The
     /// node that received the request from the client must therefore have authenticated the key.
+    /// In contrast, a user whose rule is missing from this node's configuration is denied.
     ///
     /// # Errors
     /// Returns [`RegionError::NotAllowed`] or [`RegionError::KeyRequired`] if the request is
@@ -115,6 +116,13 @@ impl Authorizer {
         let grant = match principal {
             Principal::Store | Principal::Operator => return Ok(()),
             Principal::Anonymous => self.access.anonymous_role().map(Grant::for_role),
+            Principal::User(user) => Some(self.access.rules.providers.grant_of(user).ok_or_else(|| {
+                RegionError::NotAllowed(format!(
+                    "the node that executes this request has no [[oidc.rule]] for user {}: apply \
+                     the same regions.toml on all nodes",
+                    user.id
+                ))
+            })?),
             Principal::Key(id) if self.access.is_revoked(id) => {
                 return Err(RegionError::NotAllowed(format!(
                     "access key {id} was revoked: use another key"
@@ -140,6 +148,11 @@ impl Authorizer {
             Principal::Key(id) => RegionError::NotAllowed(format!(
                 "access key {id} does not allow {permission} on this resource: it requires the \
                  role {role} and, if the key has a policy, a statement that allows it"
+            )),
+            Principal::User(user) => RegionError::NotAllowed(format!(
+                "user {} is not allowed {permission} on this resource: it requires the role {role} \
+                 and, if the user has a policy, a statement that allows it",
+                user.id
             )),
             _ => RegionError::KeyRequired(format!(
                 "this request requires the role {role}, which anonymous clients do not have"

@@ -12,7 +12,6 @@ use tokio::sync::Mutex;
 use crate::admission::pools::{Share, ShareKind};
 use crate::admission::{Admissions, NotAdmitted};
 use crate::catalog::namespaces::NamespaceCatalog;
-use crate::model::access::AccessKeyId;
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::limits;
 use crate::model::rate_limit::{RateLimit, take_token};
@@ -96,14 +95,15 @@ pub struct TooManyRequests {
 }
 
 impl KeyUsage {
-    /// Creates the admission control state for an access key.
-    pub fn for_key(id: AccessKeyId, name: &str, tenant: Option<Arc<TenantUsage>>) -> Self {
+    /// Creates the admission control state for an access key or a claim mapping rule. `label`
+    /// identifies it in log messages.
+    pub fn for_client(label: String, tenant: Option<Arc<TenantUsage>>) -> Self {
         let share = match &tenant {
             Some(tenant) => tenant.usage.share.clone(),
             None => Some(Arc::new(Share::new(ShareKind::Key))),
         };
         Self {
-            key: Some(format!("{id} ({name})")),
+            key: Some(label),
             tenant,
             share,
             ..Self::default()

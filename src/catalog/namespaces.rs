@@ -301,6 +301,15 @@ impl NamespaceCatalog {
         self.configured.read().keys().cloned().collect()
     }
 
+    /// Returns the stored names of the buckets whose search index is enabled.
+    pub fn indexed_buckets(&self) -> BTreeSet<Namespace> {
+        let configured = self.configured.read();
+        let indexed = configured
+            .iter()
+            .filter(|(_, entry)| entry.configuration.search_index() == Some(true));
+        indexed.map(|(name, _)| self.stored_name(name)).collect()
+    }
+
     /// Returns all namespaces that are buckets.
     pub fn buckets(&self) -> Vec<(Namespace, Arc<Bucket>)> {
         let configured = self.configured.read();

@@ -32,8 +32,8 @@ pub(crate) struct RecordArgs {
 impl RecordArgs {
     pub(crate) fn name(&self) -> RecordName<'_> {
         RecordName {
-            namespace: &self.namespace,
-            key: &self.key,
+            namespace: self.namespace.as_str(),
+            key: self.key.as_str(),
         }
     }
 }

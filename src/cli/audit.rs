@@ -89,7 +89,7 @@ fn show(
             let call = &line.call;
             let matches_principal = |principal: &str| {
                 let matches_tenant = call.tenant.is_some_and(|tenant| tenant.as_str() == principal);
-                let mut names = call.name.iter().chain(&call.claimed_key);
+                let mut names = call.name.iter().chain(&call.claimed_key).chain(&call.subject);
                 call.who == principal || names.any(|name| name == principal) || matches_tenant
             };
             // RFC 3339 timestamps in UTC sort lexicographically.

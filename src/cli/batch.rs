@@ -38,7 +38,7 @@ pub(crate) async fn run(args: BatchArgs, context: &mut Context) -> Result<Outcom
     let operations = source.read_text(limits::BATCH_BODY_BYTES_MAX)?;
     let client = context.connection.client()?;
     let key = args.idempotency.key();
-    let response = client.batch(&args.namespace, operations, &key).await;
+    let response = client.batch(args.namespace.as_str(), operations, &key).await;
     let response = response.map_err(|error| args::with_retry_hint(error, &key))?;
     context.output.json(&response)?;
     Ok(Outcome::Success)

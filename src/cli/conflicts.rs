@@ -1,8 +1,8 @@
-//! `atoll conflicts`: lists the losing versions in the conflict log.
+//! `atoll conflicts`: lists and restores the losing versions in the conflict log.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use clap::Args;
+use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use crate::cli::client_command::Context;
@@ -19,8 +19,10 @@ const VALUE_CHARS_SHOWN: usize = 60;
 #[command(after_help = "Examples:
   atoll conflicts --namespace packages
   atoll conflicts --json | jq -r .value_base64        the losing values
+  atoll conflicts restore ID                          write a losing version again
 
-Prints one line per losing version. --json prints one object per line, with the full value.")]
+Prints one line per losing version, starting with its time and ID. --json prints one object per
+line, with the full value.")]
 pub(crate) struct ConflictsArgs {
     /// Only show conflicts in this namespace
     #[arg(long)]
@@ -28,11 +30,26 @@ pub(crate) struct ConflictsArgs {
     /// Maximum number of entries [default: all]
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
+    #[command(subcommand)]
+    command: Option<ConflictsCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+enum ConflictsCommand {
+    /// Write a losing version again, replacing the current version in all regions
+    Restore {
+        /// ID that `atoll conflicts` printed for the same region
+        id: String,
+    },
 }
 
 /// Runs `conflicts`.
 pub(crate) async fn run(args: ConflictsArgs, context: &mut Context) -> Result<Outcome, CliError> {
     let client = context.connection.client()?;
+    if let Some(ConflictsCommand::Restore { id }) = &args.command {
+        client.restore_conflict(id).await?;
+        return Ok(Outcome::Success);
+    }
     let mut pages = Pages::new(None, args.limit);
     while let Some(query) = pages.query() {
         let page = client.conflicts_page(args.namespace.as_ref(), &query).await?;
@@ -66,8 +83,9 @@ fn describe(entry: &Value) -> String {
         _ => String::new(),
     };
     format!(
-        "{}  {} {} \"{}\"{field_suffix}  {} lost to {}  {}  {value}",
+        "{}  {}  {} {} \"{}\"{field_suffix}  {} lost to {}  {}  {value}",
         field("lost_at"),
+        field("id"),
         field("namespace"),
         field("type"),
         field("key"),
@@ -85,11 +103,11 @@ mod tests {
     fn entry_is_escaped_to_one_line() {
         let entry = serde_json::json!({
             "namespace": "packages", "type": "register", "key": "a\nb", "winner": "2@eu-west", "loser": "1@us-east",
-            "lost_at": "2025-01-01T00:00:00Z", "reason": "lww", "value_base64": STANDARD.encode("9.1\n"),
+            "id": "0a", "lost_at": "2025-01-01T00:00:00Z", "reason": "lww", "value_base64": STANDARD.encode("9.1\n"),
         });
         assert_eq!(
             describe(&entry),
-            "2025-01-01T00:00:00Z  packages register \"a\\nb\"  1@us-east lost to 2@eu-west  lww  \"9.1\\n\""
+            "2025-01-01T00:00:00Z  0a  packages register \"a\\nb\"  1@us-east lost to 2@eu-west  lww  \"9.1\\n\""
         );
     }
 
@@ -101,7 +119,7 @@ mod tests {
         });
         assert_eq!(
             describe(&entry),
-            "now  shop map \"user\" field \"name\"  1@us lost to 2@eu  concurrent_field  \"Ada\""
+            "now  ?  shop map \"user\" field \"name\"  1@us lost to 2@eu  concurrent_field  \"Ada\""
         );
     }
 

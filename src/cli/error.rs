@@ -8,7 +8,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::cli::client::{ClientError, DotSegment};
+use crate::cli::client::{self, ClientError, DotSegment};
 use crate::cli::text;
 use crate::config::ConfigError;
 
@@ -99,7 +99,7 @@ impl CliError {
         }
         let mut message = text::escape_lines(&message).into_owned();
         let hint = match self {
-            Self::Client(error) => error.hint(),
+            Self::Client(error) => client::hint(error),
             Self::OutcomeUnknown { key, .. } => Some(format!(
                 "the write may have been applied; retry with --idempotency-key {key} to apply it \
                  exactly once"

@@ -86,7 +86,8 @@ pub(crate) async fn run(args: ExportArgs, context: &mut Context) -> Result<Outco
                 prefix: args.prefix.as_deref(),
                 ..query
             };
-            let page = with_retries(async || client.keys_page(&args.namespace, kind, &query).await).await?;
+            let page =
+                with_retries(async || client.keys_page(args.namespace.as_str(), kind, &query).await).await?;
             let mut keys = Vec::new();
             for entry in &page.keys {
                 let key = serde_json::from_str::<Body>(entry.get()).map_err(invalid)?.key;
@@ -147,8 +148,8 @@ impl Source<'_> {
     async fn read(&self, key: &Key, after: Option<&str>) -> Result<LinePage, CliError> {
         let (client, kind, name) = (self.client, self.kind, key.as_str());
         let record = RecordName {
-            namespace: self.namespace,
-            key,
+            namespace: self.namespace.as_str(),
+            key: name,
         };
         match kind {
             RecordKind::Registers => {

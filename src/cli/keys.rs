@@ -55,7 +55,9 @@ pub(crate) async fn run(args: KeysArgs, context: &mut Context) -> Result<Outcome
             prefix: args.prefix.as_deref(),
             ..query
         };
-        let page = client.keys_page(&args.namespace, args.kind, &query).await?;
+        let page = client
+            .keys_page(args.namespace.as_str(), args.kind, &query)
+            .await?;
         for entry in &page.keys {
             print_entry(entry.get(), &args, context)?;
         }

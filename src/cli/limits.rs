@@ -24,9 +24,6 @@ pub(crate) const SURVEY_NODE_TIMEOUT_MS: u64 = 2_500;
 /// fail fast.
 pub(crate) const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum response size: a full listing page ([`limits::LISTING_BYTES_MAX`]) with JSON escapes.
-pub(crate) const RESPONSE_BYTES_MAX: usize = 8 * limits::LISTING_BYTES_MAX;
-
 /// Maximum total size of the members in one `set add` or `set remove` request. JSON escaping can
 /// expand text sixfold, and the body must fit in [`limits::REQUEST_BODY_BYTES_MAX`].
 pub(crate) const MEMBER_BATCH_BYTES_MAX: usize = limits::REQUEST_BODY_BYTES_MAX / 8;
@@ -48,21 +45,14 @@ pub(crate) const QUEUED_RECORDS_MAX: usize = 16;
 pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Default number of retries per record in `atoll load`. With the backoff capped at
-/// [`RETRY_DELAY_MAX`], the retries take about 20 seconds in total, which outlasts a node restart.
+/// five seconds, the retries take about 20 seconds in total, which outlasts a node restart.
 pub(crate) const RETRIES_DEFAULT: u32 = 10;
-/// Maximum configurable number of retries. At [`RETRY_DELAY_MAX`] per retry, they take over an hour
+/// Maximum configurable number of retries. At five seconds per retry, they take over an hour
 /// in total.
 ///
 /// Rate-limited writes may always be retried this many times, regardless of `--retries`. Those
 /// retries take at least 15 minutes in total.
 pub(crate) const RETRIES_MAX: u32 = 1000;
-/// Delay before the first retry. Doubles with each retry.
-pub(crate) const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
-/// Maximum delay between attempts, unless `Retry-After` specifies a longer one.
-pub(crate) const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
-/// Maximum `Retry-After` delay that the client honors. Larger values are clamped.
-pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
-
 /// Maximum number of errors that `load` prints. Further errors are only counted, so that loading
 /// the wrong file does not flood the terminal.
 pub(crate) const ERRORS_PRINTED_MAX: u64 = 20;

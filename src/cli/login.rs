@@ -1,4 +1,4 @@
-//! `atoll login`: saves an access key for later commands.
+//! `atoll login`: saves an access key or a single sign-on session for later commands.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 use std::path::PathBuf;
@@ -6,20 +6,22 @@ use std::path::PathBuf;
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
-use crate::cli::client::Client;
-use crate::cli::client::credentials::{self, KEY_VARIABLE};
+use crate::cli::client::credentials::{self, KEY_VARIABLE, Login};
 use crate::cli::client::options::BearerKey;
+use crate::cli::client::{Client, sso};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::{BaseUrl, SurveyArgs};
 use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::text;
 
-/// Maximum input length, larger than any valid access key.
-const KEY_BYTES_MAX: u64 = 1024;
+/// Maximum input length, larger than any access key or JWT.
+const KEY_BYTES_MAX: u64 = 64 * 1024;
 
 /// Arguments of `login`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   atoll login                               prompt for an access key from `atoll key create`
+  atoll login --sso                         sign in with your identity provider in a browser
   atoll login --auth-key certs/auth.key     log in as an admin for 12 hours; this file grants admin access
 
 The key is saved in ~/.config/atoll/keys, which only you can read, and is sent only to the nodes you logged in to. The ATOLL_KEY environment variable takes precedence.
@@ -28,6 +30,12 @@ A copy of the CA file given with --ca is saved with the login. Log in again with
 pub(crate) struct LoginArgs {
     #[command(flatten)]
     nodes: SurveyArgs,
+    /// Sign in with an identity provider; the name is optional if there is only one
+    #[arg(long, value_name = "PROVIDER")]
+    sso: Option<Option<String>>,
+    /// Loopback port that receives the browser's redirect, for SSH port forwarding [default: any]
+    #[arg(long, value_name = "PORT", requires = "sso")]
+    sso_port: Option<u16>,
 }
 
 /// Runs `login`.
@@ -37,11 +45,22 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
     let options = &mut context.connection.options;
     // Warn before the prompt, while the user can still cancel.
     nodes.iter().for_each(credentials::warn_if_plaintext);
-    let key = match &options.auth_key {
-        Some(path) => credentials::log_in(path)?,
-        None => read_key()?,
+    let login = match (args.sso, &options.auth_key) {
+        (Some(_), Some(_)) => return Err(CliError::Usage("pass either --sso or --auth-key".to_owned())),
+        (Some(provider), None) => {
+            let tokens = sso::sign_in(&nodes[0], options, provider, args.sso_port.unwrap_or(0)).await?;
+            if tokens.refresh_token.is_none() {
+                let expiry = text::escape(&tokens.expires_at);
+                note(&format!(
+                    "the provider issued no refresh token, so this login expires at {expiry}"
+                ));
+            }
+            Login::from_tokens(tokens)?
+        }
+        (None, Some(path)) => credentials::log_in(path)?.into(),
+        (None, None) => read_key()?.into(),
     };
-    options.key = Some(key.clone());
+    options.key = Some(login.key.clone());
     // Validate the key now instead of on the next command. Any key may list namespaces, but that
     // request fails on a node that is waiting for a resync. Admins must be able to log in to
     // diagnose such a node, so their logins are validated by reading the configuration instead.
@@ -53,7 +72,7 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
     let with_ca = nodes
         .iter()
         .map(|node| (node.clone(), credentials::ca_for(node, options)));
-    let file = save_login(&with_ca.collect::<Vec<_>>(), &key)?;
+    let file = save_login(&with_ca.collect::<Vec<_>>(), &login)?;
     let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     note(&format!("saved in {} for {}", file.display(), nodes.join(", ")));
     let default_endpoint = context.connection.nodes().swap_remove(0).to_string();
@@ -68,14 +87,14 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
 }
 
 /// Saves a key and a copy of the CA file for each node, and returns the path of the login file.
-fn save_login(nodes: &[(BaseUrl, Option<PathBuf>)], key: &BearerKey) -> Result<PathBuf, CliError> {
+fn save_login(nodes: &[(BaseUrl, Option<PathBuf>)], login: &Login) -> Result<PathBuf, CliError> {
     let file = credentials::login_file().ok_or_else(|| {
         CliError::Usage(format!(
             "there is no directory to save the key in: set HOME or XDG_CONFIG_HOME, or pass the \
              key in {KEY_VARIABLE}"
         ))
     })?;
-    credentials::save_login_to(&file, nodes, key)
+    credentials::save_login_to(&file, nodes, login)
         .map_err(|source| CliError::io(format!("save the key in {}", file.display()), source))?;
     Ok(file)
 }

@@ -6,7 +6,6 @@
 //! replication logic.
 
 mod args;
-mod backoff;
 mod certs;
 pub(crate) mod client;
 pub(crate) mod client_command;
@@ -59,6 +58,7 @@ pub(crate) mod fake_node;
 
 use std::process::ExitCode;
 
+use atoll_client::node::backoff;
 use clap::{Parser, Subcommand};
 
 use crate::cli::client_command::Context;
@@ -169,7 +169,7 @@ pub(crate) enum ClientCommand {
     /// Show or verify a node's audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
-    /// Save an access key for later commands
+    /// Log in with an access key or single sign-on
     Login(login::LoginArgs),
     /// Show a node's configuration, or reload regions.toml
     #[command(subcommand)]

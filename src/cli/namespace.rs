@@ -10,6 +10,7 @@ use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
 use crate::cli::text;
 use crate::model::ids::{NameError, Namespace, RegionId};
+use crate::model::usage::parse_size;
 
 /// Subcommands of `namespace`.
 #[derive(Debug, Subcommand)]
@@ -145,27 +146,14 @@ fn parse_name(text: &str) -> Result<String, NameError> {
     Ok(text.to_owned())
 }
 
-const UNITS: [(&str, u64); 4] = [
-    ("KiB", 1 << 10),
-    ("MiB", 1 << 20),
-    ("GiB", 1 << 30),
-    ("TiB", 1 << 40),
-];
-
 /// Parses an integer with an optional unit suffix into a JSON number, or `none` into null.
 fn parse_limit(text: &str) -> Result<Value, String> {
     if text == "none" {
         return Ok(Value::Null);
     }
-    let with_unit = |(name, unit): (&str, u64)| Some((text.strip_suffix(name)?, unit));
-    let (number, unit) = UNITS.into_iter().find_map(with_unit).unwrap_or((text, 1));
-    let number = number
-        .parse::<u64>()
-        .ok()
-        .and_then(|number| number.checked_mul(unit));
     let invalid =
         || "use a whole number, optionally followed by KiB, MiB, GiB or TiB, or use none".to_owned();
-    number.map(Value::from).ok_or_else(invalid)
+    parse_size(text).map(Value::from).ok_or_else(invalid)
 }
 
 /// Runs `namespace`.

@@ -170,6 +170,7 @@ mod tests {
     #[test]
     fn table_shows_node_state_and_placement() {
         let node = |name: &str, state: &str, leads| RegionNode {
+            zone: None,
             node: name.to_owned(),
             state: state.to_owned(),
             incarnation: None,

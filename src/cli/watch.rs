@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use atoll_client::node::feed::rejection;
 use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::client::feed::rejection;
 use crate::cli::client::{Client, RequestPath};
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};

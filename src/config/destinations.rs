@@ -300,7 +300,7 @@ impl Source<'_> {
         sinks.collect()
     }
 
-    fn invalid(&self, field: &str, raw: &Spanned<String>, reason: &str) -> ConfigError {
+    pub(super) fn invalid(&self, field: &str, raw: &Spanned<String>, reason: &str) -> ConfigError {
         self.field_error(field, raw.span(), FieldError::Schema(reason.to_owned()))
     }
 }

@@ -21,6 +21,7 @@ pub mod error;
 pub mod host_port;
 pub mod link;
 mod nodes;
+pub mod oidc;
 pub mod options;
 mod parse;
 mod parse_links;

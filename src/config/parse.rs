@@ -100,6 +100,7 @@ impl Source<'_> {
             objects: self.objects(&raw.objects)?,
             backups: self.backups(&raw.backup, &regions)?,
             sinks: self.sinks(&raw.sink)?,
+            oidc: self.providers(&raw.oidc)?,
             regions,
         })
     }

@@ -7,6 +7,7 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use crate::config::destinations::{RawBackup, RawSink};
+use crate::config::oidc::RawOidc;
 
 use super::link::{Bandwidth, Milliseconds, Percent};
 use super::options::{HttpsOptions, ProxyOptions};
@@ -47,6 +48,8 @@ pub(super) struct RawCluster {
     pub(super) backup: Vec<RawBackup>,
     #[serde(default)]
     pub(super) sink: Vec<RawSink>,
+    #[serde(default)]
+    pub(super) oidc: Vec<RawOidc>,
 }
 
 /// Unvalidated contents of the `[auth]` table.

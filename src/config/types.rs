@@ -15,6 +15,7 @@ use super::options::{
     ReplicationOptions, StorageOptions,
 };
 use crate::config::destinations::{BackupConfig, SinkConfig};
+use crate::config::oidc::OidcConfig;
 use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::health::HealthThresholds;
 use crate::model::ids::{ClusterName, NodeId, PartitionCount, RegionId, Zone};
@@ -50,6 +51,7 @@ pub struct ClusterConfig {
     pub objects: ObjectsOptions,
     pub backups: Vec<BackupConfig>,
     pub sinks: Vec<SinkConfig>,
+    pub oidc: Vec<OidcConfig>,
     /// The cluster's regions, never empty. The field is private so that lookups can rely on the
     /// parser's validation.
     pub(super) regions: Vec<RegionConfig>,

@@ -233,9 +233,11 @@ impl AccessKeys {
         Ok(())
     }
 
-    /// Starts the worker that restores key records. Does nothing without `auth.key`.
+    /// Starts the workers that restore key records and fetch the keys of identity providers. Does
+    /// nothing without `auth.key`.
     pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
         if self.access.rules.auth_key.is_some() {
+            Arc::clone(&self.access.rules.providers).start(supervisor);
             let schedule = Schedule::every(RESTORE_POLL_INTERVAL);
             supervisor.spawn_periodic(Spec::new("access-keys"), schedule, self, Self::restore);
         }

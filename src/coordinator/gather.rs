@@ -143,6 +143,7 @@ fn merge_outputs(
         Action::Read(Query::Keys { page, .. }) => page.limit,
         Action::Read(Query::Conflicts { limit, .. }) => *limit,
         Action::Read(Query::Objects(ObjectQuery::Listing(listing))) => listing.limit,
+        Action::Read(Query::Objects(ObjectQuery::Search(search))) => search.limit,
         _ => usize::MAX,
     };
     let Some(result) = join(merged.value, partial.value, limit) else {
@@ -202,6 +203,9 @@ fn join(left: QueryResult, right: QueryResult, limit: usize) -> Option<QueryResu
         (QueryResult::Digests(mut left), QueryResult::Digests(right)) => {
             left.extend(right);
             QueryResult::Digests(left)
+        }
+        (QueryResult::Search(left), QueryResult::Search(right)) => {
+            QueryResult::Search(left.merge(right, limit))
         }
         (QueryResult::Barrier, QueryResult::Barrier) => QueryResult::Barrier,
         _ => return None,

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use crate::admission::Admission;
 use crate::coordinator::execution::system_query;
 use crate::coordinator::executor::Executor;
-use crate::health::status::{StatusReporter, StatusView};
+use crate::health::status::{RequestTotalsFn, StatusReporter, StatusView};
 use crate::model::digest::combined_root;
 use crate::model::errors::RegionError;
 use crate::model::ids::Namespace;
 use crate::model::request::Query;
-use crate::model::results::{ConflictPage, DigestView, QueryResult};
-use crate::partition::reading;
+use crate::model::results::{ConflictPage, ConflictView, DigestView, QueryResult};
+use crate::partition::conflict_log;
 use crate::ports::link::CredentialsFn;
 use crate::topology::identity::NodeIdentity;
+use crate::wire::keys::conflict_log::ConflictLogKey;
 
 /// Reports the node's status and the region's conflict log and digests.
 pub(crate) struct Inspector {
@@ -21,27 +22,74 @@ pub(crate) struct Inspector {
     pub(crate) status: Arc<StatusReporter>,
     /// Returns this node's certificate and trusted CAs.
     pub(crate) credentials: CredentialsFn,
+    pub(crate) request_totals: RequestTotalsFn,
     pub(crate) executor: Arc<Executor>,
 }
 
 impl Inspector {
     /// Returns the status of this node and its links.
     pub(crate) fn status(&self) -> StatusView {
-        self.status.status((self.credentials)())
+        self.status.status((self.credentials)(), (self.request_totals)())
     }
 
-    /// Returns a page of the region's conflict log, oldest first, optionally filtered by namespace.
+    /// Returns a page of the region's conflict log, optionally filtered by namespace.
     pub(crate) async fn conflicts(
         &self,
         namespace: Option<Namespace>,
         after: Option<&str>,
+        is_newest_first: bool,
         limit: usize,
         admission: &Admission,
     ) -> Result<ConflictPage, RegionError> {
-        let from = after.map(reading::start_after).transpose()?.unwrap_or_default();
+        let mut from = after
+            .map(conflict_log::start_after)
+            .transpose()?
+            .unwrap_or_default();
+        // A reverse listing excludes `from`, so it starts at the cursor's own key.
+        if is_newest_first {
+            from = after
+                .and_then(conflict_log::parse_id)
+                .unwrap_or(ConflictLogKey::full_range().to);
+        }
+        self.conflict_page(namespace, from, is_newest_first, limit, admission)
+            .await
+    }
+
+    /// Returns the conflict log entry with the given ID, if it exists within `namespace`.
+    pub(crate) async fn conflict(
+        &self,
+        namespace: Option<Namespace>,
+        id: &str,
+        admission: &Admission,
+    ) -> Result<Option<ConflictView>, RegionError> {
+        let from = conflict_log::parse_id(id).ok_or_else(|| {
+            RegionError::Invalid("the conflict ID is invalid: use an ID from `atoll conflicts`".to_owned())
+        })?;
+        let page = self.conflict_page(namespace, from, false, 1, admission).await?;
+        Ok(page.conflicts.into_iter().find(|conflict| conflict.id == id))
+    }
+
+    /// Returns the namespaces that have data or settings.
+    pub(crate) async fn namespaces(&self, admission: &Admission) -> Result<Vec<Namespace>, RegionError> {
+        let subrequests = self.executor.subrequests(admission);
+        match subrequests.execute(system_query(Query::Namespaces(None))).await? {
+            QueryResult::Namespaces(found) => Ok(found.into_keys().collect()),
+            _ => Err(RegionError::unexpected()),
+        }
+    }
+
+    async fn conflict_page(
+        &self,
+        namespace: Option<Namespace>,
+        from: Vec<u8>,
+        is_newest_first: bool,
+        limit: usize,
+        admission: &Admission,
+    ) -> Result<ConflictPage, RegionError> {
         let query = Query::Conflicts {
             namespace,
             from: from.into(),
+            is_newest_first,
             limit,
         };
         let subrequests = self.executor.subrequests(admission);
@@ -49,11 +97,11 @@ impl Inspector {
             QueryResult::Conflicts {
                 entries,
                 is_truncated,
-            } => reading::RawConflictPage {
+            } => conflict_log::RawConflictPage {
                 entries,
                 is_truncated,
             }
-            .into_page(),
+            .into_page(is_newest_first),
             _ => Err(RegionError::unexpected()),
         }
     }

@@ -50,6 +50,7 @@ pub(crate) mod reader;
 pub(crate) mod region_admin;
 pub(crate) mod region_log;
 pub(crate) mod regions;
+pub(crate) mod relay;
 pub(crate) mod replicas;
 pub(crate) mod replication_admin;
 pub(crate) mod response;

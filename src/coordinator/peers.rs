@@ -23,11 +23,12 @@ use crate::model::errors::RegionError;
 use crate::model::limits;
 use crate::model::raft::RaftIndex;
 use crate::model::request::{Action, Origin, Request};
-use crate::peers::request_handler::PeerRequestHandler;
+use crate::peers::request_handler::{PeerRequestHandler, RequestHandlerSlot};
 use crate::telemetry::violations::{Violation, Violations};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::peer_node::PeerNode;
 use crate::wire::codec::DecodeError;
+use crate::wire::relay::RelayOutcome;
 use crate::wire::requests::{PeerRequest, encode_response};
 
 /// Authorizes, admits and executes requests from other nodes.
@@ -44,6 +45,8 @@ pub(crate) struct PeerHandler {
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) local_chunks: Arc<LocalChunks>,
     pub(crate) region_log: Arc<RegionLog>,
+    /// The HTTP API, which executes relayed requests.
+    pub(crate) relay_handler: Arc<RequestHandlerSlot>,
 }
 
 impl PeerHandler {
@@ -155,6 +158,10 @@ impl PeerRequestHandler for PeerHandler {
                 encode_response(&Box::pin(self.region_log.serve(partition, *request)).await)
             }
             PeerRequest::LogEnds => encode_response(&self.region_log.log_ends()),
+            PeerRequest::Relay(request) => {
+                let executed = self.relay_handler.execute(from, &request).await;
+                executed.unwrap_or_else(|_| encode_response(&RelayOutcome::NotServing))
+            }
             PeerRequest::Departure(request) => Box::pin(self.departure_survey.handle(&from, request)).await,
             PeerRequest::Chunks(request) => self.local_chunks.handle_chunk_request(&from, request).await,
         })

@@ -17,7 +17,8 @@ use crate::model::record::{RecordType, RowId};
 use crate::model::request::Query;
 use crate::model::results::{PartitionDigest, QueryResult};
 use crate::model::usage::NamespaceUsage;
-use crate::partition::{objects, reading};
+use crate::partition::search::Searcher;
+use crate::partition::{conflict_log, objects, reading};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::storage::Database;
 use crate::topology::identity::NodeIdentity;
@@ -140,6 +141,15 @@ impl Reader {
                 let now = self.clock.now();
                 QueryResult::Keys(reading::list(store, &listing, page.limit, (now, count), within)?)
             }
+            Query::Objects(ObjectQuery::Search(search)) => {
+                let searcher = Searcher {
+                    store,
+                    count,
+                    filter: within,
+                    search,
+                };
+                QueryResult::Search(searcher.run(&self.partitions)?)
+            }
             Query::Objects(query) => objects::read(store, count, within, query)?,
             Query::Configuration(namespace) => QueryResult::Configuration(self.namespaces.get(namespace)),
             Query::Namespaces(only) => {
@@ -163,13 +173,14 @@ impl Reader {
             Query::Conflicts {
                 namespace,
                 from,
+                is_newest_first,
                 limit,
             } => {
                 let is_wanted = |found: &Namespace| {
                     namespace.as_ref().is_none_or(|namespace| namespace.covers(found))
                         && !self.namespaces.is_dropped(found)
                 };
-                let found = reading::conflict_log(store, is_wanted, from, *limit, within)?;
+                let found = conflict_log::read(store, is_wanted, from, *is_newest_first, *limit, within)?;
                 QueryResult::Conflicts {
                     entries: found.entries,
                     is_truncated: found.is_truncated,

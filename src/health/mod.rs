@@ -11,5 +11,6 @@
 pub mod checker;
 pub mod monitor;
 pub mod overview;
+pub(crate) mod problems;
 pub mod scrub;
 pub mod status;

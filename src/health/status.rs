@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::admission::Admissions;
 use crate::health::checker::HealthChecker;
@@ -13,6 +14,7 @@ use crate::model::limits;
 use crate::model::placement::SYSTEM_PARTITION;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Credentials;
+use crate::ports::store::DiskSpace;
 use crate::storage::NodeChunks;
 use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PurgeBacklog;
@@ -53,7 +55,30 @@ pub struct StatusView {
     pub leaderless: Vec<Leaderless>,
     /// The other regions.
     pub peers: Vec<PeerView>,
+    pub disk: Option<DiskSpace>,
+    pub resync: Option<ResyncStatus>,
+    pub requests: RequestTotals,
 }
+
+/// The progress of a node's resync, in partitions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ResyncStatus {
+    pub done: u64,
+    pub total: u64,
+}
+
+/// Totals over the data and S3 requests that a node has served since it started.
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize, ToSchema)]
+pub struct RequestTotals {
+    pub count: u64,
+    /// Number of responses with a 5xx status.
+    pub errors: u64,
+    /// Sum of the request latencies.
+    pub seconds: f64,
+}
+
+/// Callback that reads the request totals, which belong to the `node` layer.
+pub(crate) type RequestTotalsFn = Arc<dyn Fn() -> RequestTotals + Send + Sync>;
 
 /// Health report for probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,11 +106,12 @@ pub struct StatusReporter {
 
 impl StatusReporter {
     /// Returns the status of this node and its links.
-    pub(crate) fn status(&self, credentials: Credentials) -> StatusView {
+    pub(crate) fn status(&self, credentials: Credentials, requests: RequestTotals) -> StatusView {
         let checker = &self.checker;
         let report = checker.check();
         let region = checker.overview();
         let health = checker.monitor.region_health(&report, checker.clock.tick());
+        let resync = checker.resync_progress.lock().counts();
         let missing_chunks = self.chunks.backlog().estimated_count();
         let stored = self.chunks.stored().usage();
         // Assume that missing chunks have the same average size as stored ones.
@@ -109,6 +135,9 @@ impl StatusReporter {
             nodes: region.nodes,
             leaderless: region.leaderless,
             peers: self.peers(),
+            disk: checker.database.store.disk_space(),
+            resync: resync.map(|(done, total)| ResyncStatus { done, total }),
+            requests,
         }
     }
 

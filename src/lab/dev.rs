@@ -14,6 +14,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
+use crate::api::DevCluster;
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::cli::error::note;
 use crate::cli::node;
@@ -176,6 +177,7 @@ impl DevArgs {
         certificates: &Path,
         traces: &Traces,
     ) -> Result<Vec<Node>, Box<dyn Error>> {
+        let dev_cluster = DevCluster::default();
         let starting = config.nodes().map(|(region, node)| {
             let node_config = match relay {
                 Some(relay) => relay.configure(config, &region.id),
@@ -196,6 +198,7 @@ impl DevArgs {
                 start_empty: false,
                 tracing: traces.options(),
                 nodes_in_process: config.nodes().count(),
+                dev_cluster: Some(dev_cluster.clone()),
             };
             start(node_config, options)
         });
@@ -331,6 +334,7 @@ fn startup_banner(nodes: &[Node], config: &ClusterConfig, data: &Path) -> String
     if let (Some(write_url), Some(read_url)) = (config.s3_url(&first.id()), config.s3_url(&last.id())) {
         text.push_str(&s3_text(&write_url, &read_url));
     }
+    text.push_str(&format!("\nOpen the web console: {write_url}/console/\n"));
     text.push_str("\nStop with Ctrl-C. The data persists across restarts.\n");
     text
 }

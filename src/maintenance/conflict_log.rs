@@ -285,6 +285,7 @@ mod tests {
                 region: "us".parse().unwrap(),
             };
             let entry = ConflictLogEntry {
+                content_type: None,
                 record: RecordId::new(
                     name.parse().unwrap(),
                     RecordType::Register,

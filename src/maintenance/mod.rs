@@ -1,7 +1,7 @@
 //! Periodic background work: truncating the partition logs and the conflict log (`retention`),
 //! purging tombstones and expired values (`purge`), reclaiming disk space (`reclaim`), scrubbing
-//! rows and comparing replicas (`scrubber`, `verify`, `compare`), and monitoring the region's
-//! health ([`watch`]).
+//! rows and comparing replicas (`scrubber`, `verify`, `compare`), building search indexes
+//! (`search_index`), and monitoring the region's health ([`watch`]).
 //!
 //! No request waits for this work. It must not modify rows directly: all changes go through the
 //! partitions.
@@ -16,6 +16,7 @@ mod repair;
 mod replicas;
 mod retention;
 mod scrubber;
+mod search_index;
 mod verify;
 pub mod watch;
 
@@ -25,4 +26,5 @@ pub(crate) use purge::Purger;
 pub(crate) use replicas::ReplicaFinder;
 pub(crate) use retention::Retention;
 pub(crate) use scrubber::Scrubber;
+pub(crate) use search_index::SearchIndexer;
 pub(crate) use verify::Verifier;

@@ -1,6 +1,7 @@
 //! The authorization model: roles, grants, access keys and principals.
 
 mod key;
+mod user;
 
 use std::collections::BTreeSet;
 
@@ -10,6 +11,7 @@ use crate::model::ids::{NameError, Namespace, Tenant};
 use crate::model::policy::Policy;
 
 pub use key::{AccessKey, AccessKeyId, KeySecret, LimitLocked, SealedSecret};
+pub use user::{RuleId, UserId, UserPrincipal};
 
 /// A privilege level. Each role includes the permissions of the roles before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -183,6 +185,20 @@ pub enum Principal {
     Operator,
     /// The holder of an access key.
     Key(AccessKeyId),
+    /// A user of an identity provider.
+    User(UserPrincipal),
+}
+
+impl Principal {
+    /// Returns the ID of the access key or user, which policies refer to as `aws:username`.
+    #[must_use]
+    pub fn username(self) -> Option<String> {
+        match self {
+            Self::Key(id) => Some(id.to_string()),
+            Self::User(user) => Some(user.id.to_string()),
+            Self::Store | Self::Anonymous | Self::Operator => None,
+        }
+    }
 }
 
 #[cfg(test)]

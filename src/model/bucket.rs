@@ -9,6 +9,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, SubKey};
 use crate::model::limits;
 use crate::model::object::upload_bucket;
+use crate::model::search::Search;
 
 /// Controls whether a bucket retains noncurrent object versions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +51,8 @@ pub const LIFECYCLE: &str = "lifecycle";
 pub const NOTIFICATION: &str = "notification";
 /// Name of the document that holds the bucket's tags.
 pub const TAGS: &str = "tags";
+/// Name of the empty document whose presence enables the search index.
+pub const SEARCH_INDEX: &str = "search_index";
 
 /// The settings of a bucket. Persisted as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,6 +141,15 @@ pub enum BucketRejection {
 }
 
 impl BucketChange {
+    /// Returns the change that enables or disables the search index.
+    #[must_use]
+    pub fn search_index(is_enabled: bool) -> Self {
+        Self::Change {
+            versioning: None,
+            documents: [(SEARCH_INDEX.to_owned(), is_enabled.then(String::new))].into(),
+        }
+    }
+
     /// Returns the bucket after this change, or `None` if the change deletes it.
     ///
     /// # Errors
@@ -201,6 +213,7 @@ pub enum ObjectQuery {
         inline_part: u32,
     },
     Listing(ObjectListing),
+    Search(Search),
 }
 
 impl ObjectQuery {
@@ -209,15 +222,16 @@ impl ObjectQuery {
         match self {
             Self::Version { bucket, .. } | Self::Upload { bucket, .. } => bucket,
             Self::Listing(listing) => &listing.bucket,
+            Self::Search(search) => &search.bucket,
         }
     }
 
-    /// Returns the key that the query reads, or `None` for a listing.
+    /// Returns the key that the query reads, or `None` for a listing or a search.
     #[must_use]
     pub fn key(&self) -> Option<&Key> {
         match self {
             Self::Version { key, .. } | Self::Upload { key, .. } => Some(key),
-            Self::Listing(_) => None,
+            Self::Listing(_) | Self::Search(_) => None,
         }
     }
 
@@ -228,6 +242,7 @@ impl ObjectQuery {
         let is_valid_name = |text: &str| text.len() <= limits::KEY_BYTES_MAX;
         match self {
             Self::Version { .. } => true,
+            Self::Search(search) => search.is_bounded(),
             Self::Upload { id, limit, .. } => is_valid_limit(*limit) && is_valid_name(id),
             Self::Listing(listing) => {
                 let after = listing.after.iter();

@@ -13,7 +13,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 
-pub use label::{BackupName, ClusterName, ConsumerName, NodeId, RegionId, SinkName, Tenant, Zone};
+pub use label::{
+    BackupName, ClusterName, ConsumerName, NodeId, ProviderName, RegionId, SinkName, Tenant, Zone,
+};
 pub use namespace::Namespace;
 
 /// An invalid name. Each message describes the valid format.

@@ -48,6 +48,7 @@ pub mod results;
 pub mod rows;
 #[cfg(test)]
 pub(crate) mod samples_test;
+pub mod search;
 pub mod session;
 pub mod stability;
 pub mod tick;

@@ -86,7 +86,9 @@ impl NamespaceChange {
                 documents,
             }) => (
                 versioning.is_some(),
-                documents.keys().any(|name| name != bucket::TAGS),
+                documents
+                    .keys()
+                    .any(|name| name != bucket::TAGS && name != bucket::SEARCH_INDEX),
             ),
             _ => (false, false),
         };
@@ -161,6 +163,12 @@ pub struct NamespaceConfiguration {
 }
 
 impl NamespaceConfiguration {
+    /// Returns whether the search index is enabled, or `None` if the namespace is not a bucket.
+    #[must_use]
+    pub fn search_index(&self) -> Option<bool> {
+        Some(self.bucket.as_ref()?.documents.contains_key(bucket::SEARCH_INDEX))
+    }
+
     /// Returns the approximate memory that the configuration uses on each node.
     #[must_use]
     pub fn size_bytes(&self) -> usize {

@@ -38,6 +38,9 @@ pub const CANNED_ACL: &str = "x-amz-canned-acl";
 /// Name of the internal header that holds the ID of the multipart upload that created the object.
 pub const UPLOAD: &str = "x-amz-upload-id";
 
+/// Content type of objects uploaded without one, as in S3.
+pub const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";
+
 /// Approximate encoded size of a chunk or manifest reference in a row.
 const REFERENCE_BYTES: usize = ChunkId::BYTES + 10;
 

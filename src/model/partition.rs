@@ -19,6 +19,7 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::placement::partition_of;
 use crate::model::record::RecordId;
 use crate::model::rows::TombstoneTally;
+use crate::model::search::SearchIndexes;
 use crate::model::vector::{Dot, VersionVector};
 
 /// The replication state of a partition. Persisted with every batch of rows.
@@ -46,6 +47,9 @@ pub struct PartitionState {
     /// The tombstones in the stored rows.
     pub tombstones: TombstoneTally,
     pub unlogged: Unlogged,
+    /// The search indexes of this replica, which are local to the node and stored separately.
+    #[serde(skip)]
+    pub search_indexes: SearchIndexes,
 }
 
 /// Bounds on the changes to a partition's rows that its log does not contain.
@@ -129,6 +133,7 @@ impl PartitionState {
             losing_versions_written: 0,
             tombstones: TombstoneTally::default(),
             unlogged: Unlogged::default(),
+            search_indexes: SearchIndexes::default(),
         }
     }
 

@@ -283,6 +283,9 @@ pub enum Query {
         namespace: Option<Namespace>,
         /// Storage key at which the listing starts, inclusive.
         from: Bytes,
+        /// Whether to list the entries before `from` in reverse order. The returned keys are then
+        /// bitwise inverted, so that the pages of several nodes still merge in ascending order.
+        is_newest_first: bool,
         /// Maximum number of entries to return.
         limit: usize,
     },
@@ -312,6 +315,7 @@ impl Query {
                 Some(bucket)
             }
             Self::Objects(ObjectQuery::Listing(listing)) => Some(&mut listing.bucket),
+            Self::Objects(ObjectQuery::Search(search)) => Some(&mut search.bucket),
             Self::Configuration(_)
             | Self::Namespaces(None)
             | Self::Conflicts { .. }

@@ -16,6 +16,7 @@ use crate::model::namespace::NamespaceConfiguration;
 use crate::model::object::ObjectVersion;
 use crate::model::record::{RecordId, Version};
 use crate::model::rows::{LossReason, ObjectSummary, Row};
+use crate::model::search::SearchPage;
 use crate::model::usage::NamespaceUsage;
 use crate::model::vector::VersionVector;
 
@@ -53,6 +54,8 @@ pub enum QueryResult {
     /// A barrier request completed. It returns no data other than the session token in the
     /// response.
     Barrier,
+    /// A page of search results.
+    Search(SearchPage),
 }
 
 /// A version of an object.
@@ -174,6 +177,8 @@ pub struct ListingPage {
 /// An entry in the conflict log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConflictView {
+    /// Identifies the entry within its region.
+    pub id: String,
     pub record: RecordId,
     /// The affected field, if the record is a map.
     pub field: Option<SubKey>,
@@ -186,12 +191,13 @@ pub struct ConflictView {
     pub reason: LossReason,
     /// The losing value, or `None` if the losing write was a delete.
     pub value: Option<Bytes>,
+    /// Content type of the losing value, if the record is a register.
+    pub content_type: Option<String>,
 }
 
 /// A page of the conflict log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConflictPage {
-    /// Entries, oldest first.
     pub conflicts: Vec<ConflictView>,
     /// Opaque cursor for the next page. `None` on the last page.
     pub next: Option<String>,

@@ -188,8 +188,8 @@ fn concurrent_write_logs_losing_version_with_value() {
         (
             losing_version.reason,
             losing_version.value.map(|value| match value {
-                LostValue::Bytes(bytes) => String::from_utf8(bytes.to_vec()).unwrap(),
-                LostValue::Object(value) => panic!("{value:?} is not a register value"),
+                LostValue::Register(lost) => String::from_utf8(lost.payload.to_vec()).unwrap(),
+                value => panic!("{value:?} is not a register value"),
             }),
         )
     };
@@ -460,7 +460,7 @@ fn lww_logs_observed_version_missing_from_context() {
     let expected = LosingVersion {
         winner: third,
         version: second,
-        value: Some(content("second").payload.into()),
+        value: Some(LostValue::Register(content("second"))),
         reason: LossReason::Overruled,
     };
     let losing_versions: Vec<&LosingVersion> = region
@@ -495,7 +495,7 @@ fn lww_logs_observed_version_missing_from_context() {
     assert_eq!(losing_versions[0].losing_version.reason, LossReason::Overruled);
     assert_eq!(
         losing_versions[0].losing_version.value,
-        Some(content("second").payload.into())
+        Some(LostValue::Register(content("second")))
     );
 }
 

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::auth::oidc::Providers;
 use crate::auth::{self, AuthKey};
 use crate::catalog::access::AccessRules;
 use crate::config::{ClusterConfig, HostPort, NodeConfig};
@@ -23,6 +24,11 @@ pub(super) fn access_rules(
 ) -> Result<AccessRules, StartError> {
     let (_, node) = cluster.node(&options.node)?;
     let auth_key = AuthKey::load(&options.certificates.join(auth::FILE_NAME))?;
+    if auth_key.is_none() && !cluster.oidc.is_empty() {
+        return Err(StartError::OidcWithoutAuthKey {
+            dir: options.certificates.clone(),
+        });
+    }
     // A trusted proxy forwards requests from other machines.
     let behind_proxy = (!cluster.proxy.trusted.is_empty()).then(|| node.http.clone());
     let exposed = exposed_address(node, address).or(behind_proxy);
@@ -53,6 +59,7 @@ pub(super) fn access_rules(
         allowed_hosts: names,
         auth_key: auth_key.map(Arc::new),
         max_iam_age: cluster.auth.max_iam_age,
+        providers: Arc::new(Providers::new(&cluster.oidc, &options.data)),
     })
 }
 
@@ -92,6 +99,7 @@ mod tests {
             start_empty: false,
             tracing: TraceOptions::default(),
             nodes_in_process: 1,
+            dev_cluster: None,
         };
         access_rules(&cluster, &options, address.parse().unwrap())
     }

@@ -127,6 +127,7 @@ impl Assembly {
             &ports,
         )?;
         let raft = groups.as_ref().map(|groups| groups.handles.clone());
+        let requests = Arc::clone(&hooks.requests);
         let parts = CoordinatorParts {
             handles: Arc::clone(&partitions),
             shippers: Arc::clone(&shippers),
@@ -135,6 +136,8 @@ impl Assembly {
             max_staleness: cluster.http.max_staleness,
             max_clock_drift: cluster.clock.max_clock_drift,
             credentials: hooks.credentials,
+            request_totals: Arc::new(move || requests.totals()),
+            local_peers: joined.peers.local_peers(),
             configuration: hooks.configuration,
         };
         let coordinator = wiring::coordinator::build(&handles, parts);
@@ -158,6 +161,7 @@ impl Assembly {
             hooks.requests,
             metrics,
         );
+        coordinator.relay_handler.set(surface.relay_handler());
 
         if let Some(groups) = &groups {
             groups.start(&joined.service).await;
@@ -175,6 +179,7 @@ impl Assembly {
         wiring::replication::resyncer(&handles, &partitions, ports.start_empty).start(&subtrees.maintenance);
         wiring::maintenance::start_health_watch(&handles, hooks.lag, &subtrees.health);
         wiring::maintenance::start_purge(&handles, cluster, &partitions, &subtrees.maintenance);
+        wiring::maintenance::search_indexer(&handles, &partitions).start(&subtrees.maintenance);
         reclaim::start(handles.database.clone(), &subtrees.maintenance);
         let interval = cluster.storage.scrub_interval;
         wiring::maintenance::scrubber(&handles, &partitions, raft.clone(), interval)

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use crate::ports::store::{
-    Committer, Completion, Durability, Family, Store, StoreError, StoreView, Visit, WriteSet, commit,
+    Committer, Completion, DiskSpace, Durability, Family, Store, StoreError, StoreView, Visit, WriteSet,
+    commit,
 };
 use crate::wire::keys::row::KeyRange;
 
@@ -87,6 +88,10 @@ impl Store for FencedStore {
             return Err(StoreError::Closed);
         }
         self.inner.write(sets, durability)
+    }
+
+    fn disk_space(&self) -> Option<DiskSpace> {
+        self.inner.disk_space()
     }
 
     fn check_writable(&self, bytes: u64) -> Result<(), StoreError> {

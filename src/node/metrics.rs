@@ -18,6 +18,8 @@ use crate::catalog::quotas::Quotas;
 use crate::health::monitor::{HealthMonitor, HealthReport};
 use crate::health::overview::{NodeReachability, RegionOverview};
 use crate::health::scrub::ScrubState;
+use crate::health::status::RequestTotals;
+use crate::maintenance::SearchIndexer;
 use crate::maintenance::watch::LagObserver;
 use crate::model::health::RegionState;
 use crate::model::ids::RegionId;
@@ -78,6 +80,10 @@ impl Default for NodeMetrics {
 impl RequestObserver for NodeMetrics {
     fn observe(&self, request: &ObservedRequest) {
         self.requests.record(request);
+    }
+
+    fn totals(&self) -> RequestTotals {
+        self.requests.totals()
     }
 }
 
@@ -145,6 +151,7 @@ impl NodeMetrics {
         render_audit(&mut page, handles.audit.as_deref());
         render_partitions(&mut page, &handles.partitions, &handles.clock);
         render_purge(&mut page, &handles.partitions, &handles.peers);
+        render_search(&mut page, handles);
         render_quotas(&mut page, &handles.namespaces, &handles.quotas);
         let region = handles.health_checker.overview();
         render_groups(&mut page, &handles.identity, &handles.groups, &region);
@@ -350,6 +357,10 @@ fn render_keys(page: &mut Page, rules: &AccessRules, authorizer: &Authorizer) {
         "Time until access keys are rejected if all other regions become unreachable; NaN if unlimited",
     )
     .gauge("iam_validity_remaining_seconds", valid_for);
+    page.help("Identity providers whose signing keys could not be fetched in the last attempt")
+        .gauge("oidc_unavailable_providers", rules.providers.unavailable());
+    page.help("Rejected bearer and web identity tokens from identity providers")
+        .counter("oidc_rejected_tokens", rules.providers.rejected_tokens());
 }
 
 fn render_audit(page: &mut Page, log: Option<&AuditLog>) {
@@ -407,6 +418,12 @@ fn render_purge(page: &mut Page, partitions: &PartitionTable, peers: &PeerRegion
     });
     page.help("Whether the peer region blocks the purging of tombstones")
         .gauges("purge_blocked", blocked);
+}
+
+fn render_search(page: &mut Page, handles: &Handles) {
+    let pending = SearchIndexer::pending(&handles.namespaces, &handles.groups, &handles.partitions);
+    page.help("Search indexes that this node has yet to build or remove, one per bucket and partition")
+        .gauge("search_indexes_pending", pending.len());
 }
 
 /// Renders only the highest quota utilization, because metrics must not reveal namespace names.

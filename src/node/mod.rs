@@ -56,6 +56,8 @@ mod request_metrics;
 mod restart_test;
 #[cfg(test)]
 mod scrub_test;
+#[cfg(test)]
+mod search_test;
 mod servers;
 #[cfg(test)]
 mod stale_state_test;

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use crate::api::DevCluster;
 use crate::model::ids::{NodeId, RegionId};
 use crate::telemetry::tracer::TraceOptions;
 
@@ -26,4 +27,6 @@ pub struct NodeOptions {
     pub tracing: TraceOptions,
     /// Number of nodes that share this process and its open file limit.
     pub nodes_in_process: usize,
+    /// The nodes of `atoll dev`, which relay `Atoll-Target` requests within the process.
+    pub dev_cluster: Option<DevCluster>,
 }

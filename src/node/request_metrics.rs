@@ -5,6 +5,7 @@
 use std::sync::OnceLock;
 
 use crate::api::{ObservedRequest, RequestKind};
+use crate::health::status::RequestTotals;
 use crate::node::metrics_page::{Page, label};
 use crate::telemetry::counts::{Counter, Histogram};
 
@@ -53,6 +54,22 @@ impl RequestTable {
         if let Some(count) = kind.statuses.get(index) {
             count.increment();
         }
+    }
+
+    /// Sums the statistics of data and S3 requests.
+    pub(super) fn totals(&self) -> RequestTotals {
+        let mut totals = RequestTotals::default();
+        for (index, stats) in self.0.iter().enumerate() {
+            let Some(stats) = stats.get() else { continue };
+            let route = RequestKind::from_index(index).route();
+            if route == "s3" || route.starts_with("/v1/data") {
+                let server_errors = &stats.statuses[usize::from(500 - STATUS_MIN)..];
+                totals.errors += server_errors.iter().map(Counter::get).sum::<u64>();
+                totals.count += stats.statuses.iter().map(Counter::get).sum::<u64>();
+                totals.seconds += stats.latency.sum() as f64 / 1e6;
+            }
+        }
+        totals
     }
 
     /// Returns the labels and statistics of each request kind seen so far.

@@ -462,7 +462,7 @@ async fn a_delete_wins_over_an_older_concurrent_put() {
         let admission = coordinator.admitter.admit(0, None).unwrap();
         let log = coordinator
             .inspector
-            .conflicts(None, None, 100, &admission)
+            .conflicts(None, None, false, 100, &admission)
             .await
             .unwrap()
             .conflicts;

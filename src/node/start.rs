@@ -315,6 +315,9 @@ impl NodeResources {
             network.shutdown().await;
         }
         let assembly = started?;
+        if let Some(dev_cluster) = &self.options.dev_cluster {
+            dev_cluster.register(&assembly.surface());
+        }
         Ok(Components { assembly, fence })
     }
 }

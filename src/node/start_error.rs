@@ -84,6 +84,11 @@ pub enum StartError {
         address: HostPort,
         dir: PathBuf,
     },
+    #[error(
+        "[[oidc]] requires a cluster secret to protect sessions: create one with `atoll key init \
+         --dir {dir}` and copy it to every node"
+    )]
+    OidcWithoutAuthKey { dir: PathBuf },
     #[error("failed to start {component}: {detail}")]
     Component { component: String, detail: String },
 }

@@ -355,6 +355,7 @@ async fn attacker_cannot_act_as_member_or_operator_of_other_region() {
     );
 
     let conflict_log = Query::Conflicts {
+        is_newest_first: false,
         namespace: None,
         from: Bytes::new(),
         limit: 1,

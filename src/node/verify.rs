@@ -4,7 +4,7 @@
 //!
 //! - Rows decode and are canonical.
 //! - Digests and namespace usage match a full scan.
-//! - The listing index, the purge index and chunk references match the rows.
+//! - The listing index, the purge index, search indexes and chunk references match the rows.
 //! - Logs have no gaps.
 //! - Idempotency records match their counts and have expiry entries.
 //! - Chunks are intact and at their indexed locations.
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use crate::model::digest::{Digest, RowHasher};
 use crate::model::hlc::WallTime;
-use crate::model::ids::{LogIndex, PartitionId};
+use crate::model::ids::{LogIndex, PartitionCount, PartitionId};
 use crate::model::partition::PartitionState;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::rows::{Row, Summary, TombstoneTally, chunks_of};
@@ -27,16 +27,18 @@ use crate::model::usage::{Growth, NamespaceUsage, UsageChanges};
 use crate::objects::GC_PASSES_PER_GRACE_PERIOD;
 use crate::ports::clock::{Clock as _, SystemClock};
 use crate::ports::store::{Family, Store, StoreError};
-use crate::storage::partition::{LoadError, PurgeEntries, SnapshotError, finish_drops, load};
+use crate::storage::partition::{
+    LoadError, PurgeEntries, SearchIndex, SnapshotError, StoredRows, finish_drops, load,
+};
 use crate::storage::{Identity, IdentityError, RocksConfig, RocksStore, VerifiedChunks, read, verify_chunks};
 use crate::wire::codec::DecodeError;
 use crate::wire::idempotency::{decode_record, decode_tally};
 use crate::wire::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
 use crate::wire::keys::log::LogKey;
 use crate::wire::keys::names::NameKey;
-use crate::wire::keys::purge;
 use crate::wire::keys::references::{ReferenceKey, Referrer};
 use crate::wire::keys::row::RowKey;
+use crate::wire::keys::{purge, search};
 use crate::wire::values;
 
 /// Maximum number of findings to report.
@@ -123,6 +125,7 @@ pub fn verify(
         progress(partition);
     }
     verify_names_count(store.as_ref(), &mut report)?;
+    verify_search_indexes(store.as_ref(), partitions, |finding| report.add_finding(finding))?;
     verify_references_count(store.as_ref(), &mut report)?;
     // Allow two garbage collection intervals after the grace period: one for the next pass to start
     // and one for it to finish.
@@ -438,6 +441,38 @@ fn verify_names_count(store: &dyn Store, report: &mut VerifyReport) -> Result<()
         report.add_finding(format!(
             "the listing index has {names} entries, but the rows yield {}",
             report.records
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that the search indexes match the rows and have no other postings.
+pub(super) fn verify_search_indexes(
+    store: &dyn Store,
+    count: PartitionCount,
+    mut add_finding: impl FnMut(String),
+) -> Result<(), StoreError> {
+    let (mut expected, mut found, range) = (0, 0, search::posting_range());
+    for partition in count.ids() {
+        let verified = SearchIndex(&StoredRows { store, partition }).verify(|object| {
+            add_finding(format!(
+                "the search index entries for {object} do not match its rows"
+            ));
+        });
+        match verified {
+            Ok(postings) => expected += postings,
+            Err(error) => add_finding(format!(
+                "partition {partition}: failed to check the search index: {error}"
+            )),
+        }
+    }
+    store.scan(Family::Search, &range.from, &range.to, &mut |_, _| {
+        found += 1;
+        ControlFlow::Continue(())
+    })?;
+    if found != expected {
+        add_finding(format!(
+            "the search index has {found} postings, expected {expected}"
         ));
     }
     Ok(())

@@ -70,11 +70,13 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("coordinator/usage", Worker, false, Nothing),
     ("coordinator/dropped-data", Worker, false, Nothing),
     ("coordinator/access-keys", Worker, false, FullNode),
+    ("coordinator/oidc-keys", Worker, false, FullNode),
     ("coordinator/audit-head", Worker, false, FullNode),
     ("health/monitor", Worker, false, Nothing),
     ("maintenance/retention", Worker, false, Nothing),
     ("maintenance/resync", Worker, false, Nothing),
     ("maintenance/purge", Worker, false, Nothing),
+    ("maintenance/search-index", Worker, false, Nothing),
     ("maintenance/reclaim", Worker, false, Nothing),
     ("maintenance/scrubber", Worker, false, Nothing),
     ("objects/pull", Worker, false, Nothing),
@@ -270,6 +272,7 @@ async fn start_full_node(certificates: &CertificateDir) -> (Node, String) {
         start_empty: false,
         tracing: TraceOptions::default(),
         nodes_in_process: 1,
+        dev_cluster: None,
     };
     // Retry, because another test can take a port before the node binds it.
     wait_until("the node starts", async || {

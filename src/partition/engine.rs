@@ -136,14 +136,15 @@ impl PartitionEngine {
         next.unwrap_or_else(|| self.next_entry(now))
     }
 
-    /// Starts a pending repair, which is local to this node and needs no consensus. The repair is
-    /// deferred while an entry is in flight, because that entry could depend on the corrupt rows.
+    /// Starts a pending repair or search index step, which is local to this node and needs no
+    /// consensus. The work is deferred while an entry is in flight, because that entry was built on
+    /// the previous rows and index.
     pub(super) fn next_repair(&mut self, now: WallTime) -> Option<Command> {
         let closed_reason = self.closed_reason();
         if closed_reason.is_none() && (self.blocked.is_some() || !self.is_idle()) {
             return None;
         }
-        let (mut repair, done) = self.maintenance.repair.take()?;
+        let (mut repair, done) = self.maintenance.next_local()?;
         let store = self.services.database.store.as_ref();
         let checked =
             closed_reason.map_or_else(|| self.maintenance.check(&mut repair, store, &self.state), Err);
@@ -240,15 +241,19 @@ impl PartitionEngine {
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
         populate(self, &mut builder)?;
-        Ok(self.finish(builder, now))
+        self.finish(builder, now)
     }
 
-    pub(super) fn finish(&mut self, builder: EntryBuilder<'_>, now: WallTime) -> BuiltEntry {
+    pub(super) fn finish(
+        &mut self,
+        builder: EntryBuilder<'_>,
+        now: WallTime,
+    ) -> Result<BuiltEntry, EntryError> {
         let usage = self.services.catalogs.quotas.usage.partition(self.partition);
-        let built = builder.finish(&mut self.digest, &self.hasher, now, &usage);
+        let built = builder.finish(&mut self.digest, &self.hasher, now, &usage)?;
         drop(usage);
         self.services.counters.conflicts.record(&built.resolved);
-        built
+        Ok(built)
     }
 
     /// Checks invariant 18: replaying an entry on the same rows produces the same writes as
@@ -261,7 +266,7 @@ impl PartitionEngine {
             let mut builder = EntryBuilder::new(self.state.clone(), &rows);
             builder.apply_entry(built.entry.clone())?;
             let usage = self.services.catalogs.quotas.usage.partition(partition);
-            let repeated = builder.finish(&mut digest, &self.hasher, built.entry.at, &usage);
+            let repeated = builder.finish(&mut digest, &self.hasher, built.entry.at, &usage)?;
             assert!(
                 repeated.writes == built.writes && repeated.state == built.state && digest == self.digest,
                 "invariant 18:\nbuilt: {built:?}\nrepeated: {repeated:?}"

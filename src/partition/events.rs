@@ -20,10 +20,9 @@ use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::record::{RecordType, RowId};
 use crate::model::rows::Row;
 use crate::model::vector::{Dot, VersionVector};
-use crate::partition::objects;
 use crate::partition::reading::Reader;
 use crate::ports::store::Family;
-use crate::storage::partition::{LogTail, NextEntry, StoredRows, read_state, scan};
+use crate::storage::partition::{LogTail, NextEntry, ObjectReader, StoredRows, read_state, scan};
 use crate::wire::consumer::is_consumer;
 use crate::wire::keys::log::LogKey;
 use crate::wire::keys::row::{KeyRange, RowKey};
@@ -38,7 +37,8 @@ pub(crate) fn value_of(reader: &Reader<'_>, id: &RowId) -> Result<Option<Value>,
         now,
     } = *reader;
     if id.record.record_type == RecordType::Object {
-        let version = objects::version(&StoredRows { store, partition }, &id.record, id.sub_key.as_ref())?;
+        let version =
+            ObjectReader::new(&StoredRows { store, partition }, &id.record).version(id.sub_key.as_ref())?;
         return Ok(version.map(Value::Object));
     }
     let row = reader.row(id)?;

@@ -262,7 +262,7 @@ impl PartitionEngine {
             builder.apply_entry(entry)?;
             let is_wanted = |next: &Entry| can_batch && builder.can_batch_with(next);
             let Some((next, following)) = self.member().next_batchable(index, is_wanted) else {
-                return Ok(self.finish(builder, at));
+                return self.finish(builder, at);
             };
             to_apply.push(next);
             entry = following;

@@ -1,6 +1,6 @@
 //! Partition maintenance: resync from other regions, repair, log truncation, and purging of rows
-//! and idempotency records. Each operation is a normal replicated entry, except for repairs that
-//! are local to this node.
+//! and idempotency records. Each operation is a normal replicated entry, except for repairs and
+//! search index steps, which are local to this node.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::model::entry::{AgedOutcome, ResyncStep};
 use crate::model::hlc::WallTime;
+use crate::model::ids::Namespace;
 use crate::model::partition::PartitionState;
 use crate::model::region_list::MemberState;
 use crate::model::repair::{Repair, RowRepair};
@@ -41,6 +42,8 @@ pub enum Maintenance {
     AdoptLocally(Vec<RowRepair>, VersionVector),
     /// Repairs corrupt rows on this node.
     Repair(Vec<Repair>),
+    /// Performs one step of building or removing a bucket's search index on this node.
+    SearchIndex { bucket: Namespace, is_enabled: bool },
 }
 
 impl Maintenance {
@@ -71,6 +74,11 @@ impl Maintenance {
             Self::PurgeOutcomes(aged) => builder.purge_outcomes(aged)?,
             Self::Adopt(rows, _) | Self::AdoptLocally(rows, _) => builder.adopt(rows)?,
             Self::Repair(repairs) => builder.repair(repairs)?,
+            // The replica may have been dropped while the step was queued.
+            Self::SearchIndex { .. } if !engine.is_complete => {}
+            Self::SearchIndex { bucket, is_enabled } => {
+                builder.advance_search_index(&bucket, is_enabled, now)?;
+            }
         }
         Ok(())
     }
@@ -96,6 +104,8 @@ pub(super) struct MaintenanceQueue {
     waiting: VecDeque<MaintenanceRequest>,
     /// Pending local repair, which needs no consensus.
     pub(super) repair: Option<MaintenanceRequest>,
+    /// Pending step of a search index, which needs no consensus.
+    search_index: Option<MaintenanceRequest>,
     /// Number of consecutive resync batches that this leader has staged.
     pub(super) staged: u32,
 }
@@ -108,6 +118,10 @@ impl MaintenanceQueue {
             self.repair = Some((maintenance, done));
             return;
         }
+        if let Maintenance::SearchIndex { .. } = maintenance {
+            self.search_index = Some((maintenance, done));
+            return;
+        }
         let kind = std::mem::discriminant(&maintenance);
         self.waiting
             .retain(|(waiting, _)| std::mem::discriminant(waiting) != kind);
@@ -115,7 +129,12 @@ impl MaintenanceQueue {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.repair.is_none()
+        self.waiting.is_empty() && self.repair.is_none() && self.search_index.is_none()
+    }
+
+    /// Returns the next operation that needs no consensus.
+    pub(super) fn next_local(&mut self) -> Option<MaintenanceRequest> {
+        self.repair.take().or_else(|| self.search_index.take())
     }
 
     /// Rejects all queued operations that need consensus.

@@ -8,6 +8,7 @@
 mod actor;
 mod apply_queue;
 mod catalogs;
+pub(crate) mod conflict_log;
 mod engine;
 mod entry;
 pub(crate) mod events;
@@ -24,6 +25,7 @@ mod recovery;
 mod rejections;
 mod remote;
 mod replication;
+pub(crate) mod search;
 mod services;
 mod shell;
 

@@ -6,28 +6,23 @@ use std::sync::Arc;
 use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
 use crate::model::ids::{Key, PartitionCount, SubKey};
 use crate::model::object::{
-    ACL, NULL_VERSION, ObjectBytes, ObjectValue, acl_sub_key, null_version, parse_upload_part, tags_sub_key,
-    upload_part, upload_upper_bound,
+    NULL_VERSION, ObjectBytes, null_version, parse_upload_part, upload_part, upload_upper_bound,
 };
 use crate::model::placement::partition_of;
-use crate::model::record::{RecordId, RecordType, Version};
-use crate::model::results::{
-    ListedObject, ObjectEntry, ObjectPage, ObjectView, QueryResult, UploadPartView, UploadView,
-};
+use crate::model::record::{RecordId, RecordType};
+use crate::model::results::{ListedObject, ObjectEntry, ObjectPage, QueryResult, UploadPartView, UploadView};
 use crate::model::rows::{ObjectSummary, Row, Summary};
 use crate::model::workspace::RowSource as _;
 use crate::partition::reading::PartitionFilter;
+use crate::partition::search::Searcher;
 use crate::ports::store::{Family, Store};
-use crate::storage::partition::{ReadError, StoredRows, scan};
+use crate::storage::partition::{ObjectReader, ReadError, StoredRows, scan};
 use crate::wire::keys::names::{Listing, NameKey};
 use crate::wire::keys::row::RowKey;
 use crate::wire::values;
 
-/// Maximum attempts to read the current version, which can be removed between the index lookup and
-/// the row read.
-const READ_ATTEMPTS_MAX: usize = 8;
-
-/// Executes a query on the objects of a bucket.
+/// Executes a query on the objects of a bucket. A search scans the bucket: use [`Searcher::run`] to
+/// benefit from its index.
 pub(crate) fn read(
     store: &dyn Store,
     count: PartitionCount,
@@ -41,7 +36,7 @@ pub(crate) fn read(
     Ok(match query {
         ObjectQuery::Version { bucket, key, id } => {
             let record = RecordId::new(bucket.clone(), RecordType::Object, key.clone());
-            QueryResult::Object(version(&rows_of(&record), &record, id.as_ref())?)
+            QueryResult::Object(ObjectReader::new(&rows_of(&record), &record).version(id.as_ref())?)
         }
         ObjectQuery::Upload {
             bucket,
@@ -55,6 +50,15 @@ pub(crate) fn read(
             let page = (*after, *limit, *inline_part);
             QueryResult::Upload(upload(&rows_of(&record), &record, id, page)?)
         }
+        ObjectQuery::Search(search) => {
+            let searcher = Searcher {
+                store,
+                count,
+                filter,
+                search,
+            };
+            QueryResult::Search(searcher.page(false)?)
+        }
         ObjectQuery::Listing(listing) => {
             let lister = Lister {
                 store,
@@ -65,77 +69,6 @@ pub(crate) fn read(
             QueryResult::Objects(lister.page()?)
         }
     })
-}
-
-/// Returns the timestamp and visible value of an object row.
-fn visible_value(
-    rows: &StoredRows<'_>,
-    record: &RecordId,
-    part: SubKey,
-) -> Result<Option<(Version, ObjectValue)>, ReadError> {
-    Ok(match rows.row(&record.clone().sub_row(part))? {
-        Some(Row::Object(row)) => row
-            .visible()
-            .map(|visible| (visible.version(), visible.value.clone())),
-        _ => None,
-    })
-}
-
-/// Returns the updated tags or ACL of an object version, or `None` if they have not been set since
-/// the version was written. Updates are stored in a separate row with the subkey `part`.
-fn updated_attributes(
-    rows: &StoredRows<'_>,
-    record: &RecordId,
-    part: Option<SubKey>,
-    written: Version,
-) -> Result<Option<Vec<(String, String)>>, ReadError> {
-    let row = part.map(|part| rows.row(&record.clone().sub_row(part)));
-    let Some(Row::Object(row)) = row.transpose()?.flatten() else {
-        return Ok(None);
-    };
-    // All `null` versions of a key share this row, so the newest of several concurrent values may
-    // belong to a version that has been replaced.
-    let mut newest_first = row.versions().iter().rev();
-    Ok(newest_first.find_map(|version| match &version.value {
-        ObjectValue::Tags(tags) if tags.version == written => Some(tags.tags.clone()),
-        _ => None,
-    }))
-}
-
-/// Reads the requested version of an object, or the current version if `requested` is `None`.
-pub(super) fn version(
-    rows: &StoredRows<'_>,
-    record: &RecordId,
-    requested: Option<&SubKey>,
-) -> Result<Option<ObjectView>, ReadError> {
-    for _ in 0..READ_ATTEMPTS_MAX {
-        let id = match requested {
-            Some(id) => id.clone(),
-            None => match rows.summary(record)? {
-                Some(Summary::Object(current)) => current.id,
-                _ => return Ok(None),
-            },
-        };
-        if let Some((written, ObjectValue::Version(version))) = visible_value(rows, record, id.clone())? {
-            let tags = updated_attributes(rows, record, tags_sub_key(&id), written)?;
-            let acl = updated_attributes(rows, record, acl_sub_key(&id), written)?;
-            let mut attributes = acl.as_ref().unwrap_or(&version.headers).iter();
-            let acl = attributes
-                .find(|(name, _)| name == ACL)
-                .map(|(_, acl)| acl.clone());
-            return Ok(Some(ObjectView {
-                id,
-                written,
-                tags: tags.unwrap_or_else(|| version.tags.clone()),
-                acl,
-                version,
-            }));
-        }
-        if requested.is_some() {
-            break;
-        }
-    }
-    Ok(None)
 }
 
 /// Reads an upload and up to `limit` parts after part number `after`. Inline data is included only
@@ -432,4 +365,4 @@ impl Lister<'_> {
 
 #[cfg(test)]
 #[path = "objects_test.rs"]
-mod tests;
+pub(super) mod tests;

@@ -12,29 +12,32 @@ use crate::model::ids::{Incarnation, Namespace, PartitionId, ReplicaId};
 use crate::model::object::{ObjectVersion, version_id};
 use crate::model::partition::PartitionState;
 use crate::model::partition_set::PartitionSet;
+use crate::model::record::Version;
 use crate::model::request::{Operation, Precondition, Transaction, WriteRequest};
+use crate::model::results::ObjectView;
 use crate::model::usage::NamespaceUsage;
 use crate::ports::store::Durability;
 use crate::storage::MemoryStore;
 use crate::storage::partition::EntryBuilder;
+use crate::topology::partition_table::PartitionTable;
 
-fn count() -> PartitionCount {
+pub(crate) fn count() -> PartitionCount {
     PartitionCount::new(4).unwrap()
 }
 
-fn bucket() -> Namespace {
+pub(crate) fn bucket() -> Namespace {
     "photos".parse().unwrap()
 }
 
 /// A node with all partitions.
-struct Node {
-    store: MemoryStore,
+pub(crate) struct Node {
+    pub(crate) store: MemoryStore,
     partitions: Vec<(PartitionState, Digest)>,
     timestamp: u64,
 }
 
 impl Node {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let partitions = count().ids();
         Self {
             store: MemoryStore::new(),
@@ -46,7 +49,7 @@ impl Node {
     }
 
     /// Applies an operation to an object and returns the version of its first change.
-    fn write(&mut self, key: &str, operation: Operation) -> Version {
+    pub(crate) fn write(&mut self, key: &str, operation: Operation) -> Version {
         let write = WriteRequest::new(bucket(), Key::new(key).unwrap(), Precondition::None, operation);
         let partition = partition_of(&write.namespace, &write.key, count());
         let (state, digest) = &mut self.partitions[usize::from(partition.0)];
@@ -68,10 +71,28 @@ impl Node {
         builder
             .add_writes(replica, written.hlc, now, [&transaction])
             .unwrap();
-        let built = builder.finish(digest, &RowHasher::default(), now, &NamespaceUsage::new());
+        let built = builder
+            .finish(digest, &RowHasher::default(), now, &NamespaceUsage::new())
+            .unwrap();
         self.store.write(&[built.writes], Durability::Synced).unwrap();
         *state = built.state;
         written
+    }
+
+    /// Performs one step of the search index in each partition, and publishes the new states.
+    pub(crate) fn advance_index(&mut self, is_enabled: bool, table: &PartitionTable) {
+        for (state, digest) in &mut self.partitions {
+            let (store, partition, now) = (&self.store, state.partition, WallTime::default());
+            let rows = StoredRows { store, partition };
+            let mut builder = EntryBuilder::new(state.clone(), &rows);
+            builder.advance_search_index(&bucket(), is_enabled, now).unwrap();
+            let built = builder
+                .finish(digest, &RowHasher::default(), now, &NamespaceUsage::new())
+                .unwrap();
+            store.write(&[built.writes], Durability::Synced).unwrap();
+            *state = built.state;
+            table.update(partition, |view| view.update(state, digest.root()));
+        }
     }
 
     fn put(&mut self, key: &str, etag: &str, keeps_versions: bool) -> Version {

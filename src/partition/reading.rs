@@ -1,22 +1,18 @@
-//! Reads from the applied state: point reads, set members, map fields, listings and the conflict
-//! log.
+//! Reads from the applied state: point reads, set members, map fields and listings.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
-use data_encoding::HEXLOWER;
-
 use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
-use crate::model::ids::{Namespace, PartitionCount, PartitionId};
+use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::limits;
 use crate::model::partition_set::PartitionSet;
 use crate::model::placement::partition_of;
 use crate::model::record::{RecordId, RowId};
 use crate::model::request::PageRequest;
-use crate::model::results::{ConflictPage, ConflictView, FieldPage, ListedKey, ListingPage, MemberPage};
+use crate::model::results::{FieldPage, ListedKey, ListingPage, MemberPage};
 use crate::model::rows::{Collection, DropMarker, Row, Summary};
 use crate::model::workspace::RowSource as _;
 use crate::ports::blocking::BlockingTaskError;
@@ -24,7 +20,6 @@ use crate::ports::error_chain;
 use crate::ports::store::{Family, Store, StoreError};
 use crate::storage::partition::{ReadError, StoredRows, scan};
 use crate::wire::codec::DecodeError;
-use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::names::{Listing, NameKey};
 use crate::wire::keys::row::{KeyRange, RowKey};
 use crate::wire::values;
@@ -55,7 +50,7 @@ impl From<DecodeError> for RegionError {
 
 /// Scans `range` into a page and returns the items and whether more remain. `decode` converts each
 /// entry to an item and its size in bytes, or returns `None` to skip it.
-fn page<T>(
+pub(super) fn page<T>(
     store: &dyn Store,
     family: Family,
     range: &KeyRange,
@@ -306,115 +301,4 @@ fn listed_key(record: &RecordId, summary: Summary, now: WallTime) -> Option<List
         content_type,
         version,
     })
-}
-
-/// Encoded conflict log entries in key order, which is chronological.
-#[derive(Debug)]
-pub(crate) struct RawConflictPage {
-    pub(crate) entries: Vec<(Bytes, Bytes)>,
-    /// Whether more entries follow.
-    pub(crate) is_truncated: bool,
-}
-
-/// Reads the conflict log entries of the matching namespaces, oldest first, starting at key `from`.
-pub(crate) fn conflict_log(
-    store: &dyn Store,
-    matches_namespace: impl Fn(&Namespace) -> bool,
-    from: &[u8],
-    limit: usize,
-    filter: Option<PartitionFilter>,
-) -> Result<RawConflictPage, RegionError> {
-    let range = KeyRange {
-        from: from.to_vec(),
-        ..ConflictLogKey::full_range()
-    };
-    let (entries, is_truncated) = page(store, Family::ConflictLog, &range, limit, |key, value| {
-        let partition = ConflictLogKey::decode(key)?.partition;
-        if filter.is_some_and(|filter| !filter.partitions.contains(partition)) {
-            return Ok(None);
-        }
-        let entry = values::decode_conflict_log_entry(value)?;
-        if !matches_namespace(&entry.record.namespace) {
-            return Ok(None);
-        }
-        let entry = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-        Ok(Some((entry, key.len() + value.len())))
-    })?;
-    Ok(RawConflictPage {
-        entries,
-        is_truncated,
-    })
-}
-
-impl RawConflictPage {
-    /// Decodes the entries into a page for clients. The cursor is the hex-encoded key of the last
-    /// entry.
-    pub(crate) fn into_page(self) -> Result<ConflictPage, RegionError> {
-        let last = self.entries.last().map(|(key, _)| key.clone());
-        let mut conflicts = Vec::with_capacity(self.entries.len());
-        for (key, value) in self.entries {
-            let entry = values::decode_conflict_log_entry(&value)?;
-            conflicts.push(ConflictView {
-                record: RecordId {
-                    namespace: entry.record.namespace.without_generation(),
-                    ..entry.record
-                },
-                field: entry.field,
-                winner: entry.winner,
-                losing_version: entry.losing_version,
-                lost_at: ConflictLogKey::decode(&key)?.lost_at,
-                reason: entry.reason,
-                value: entry.value,
-            });
-        }
-        let next = last
-            .filter(|_| self.is_truncated)
-            .map(|key| HEXLOWER.encode(&key));
-        Ok(ConflictPage { conflicts, next })
-    }
-}
-
-/// Returns the smallest key after the key encoded in `cursor`.
-pub(crate) fn start_after(cursor: &str) -> Result<Vec<u8>, RegionError> {
-    let invalid = || {
-        RegionError::Invalid(
-            "after: invalid cursor for this listing; pass the `next` value from the previous page".to_owned(),
-        )
-    };
-    let mut key = HEXLOWER.decode(cursor.as_bytes()).map_err(|_| invalid())?;
-    ConflictLogKey::decode(&key).map_err(|_| invalid())?;
-    key.push(0);
-    Ok(key)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cursor_resumes_after_its_key() {
-        let key = ConflictLogKey {
-            lost_at: WallTime::from_micros(258),
-            partition: crate::model::ids::PartitionId(9),
-            number: 10,
-        };
-        let cursor = "00000000000001020009000000000000000a";
-        assert_eq!(start_after(cursor).unwrap(), [key.encode(), vec![0]].concat());
-    }
-
-    #[test]
-    fn malformed_cursor_is_rejected() {
-        for bad in [
-            "",
-            "00",
-            // One digit short, a sign, uppercase, a two-byte character, and one byte too long.
-            "0000000000000102000900000000000000a",
-            "0000000000000102000900000000000000+a",
-            "00000000000001020009000000000000000A",
-            "0000000000000102000900000000000000é",
-            "00000000000001020009000000000000000a00",
-        ] {
-            assert!(start_after(bad).is_err(), "{bad}");
-        }
-    }
 }

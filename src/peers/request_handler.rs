@@ -13,8 +13,8 @@ use crate::wire::codec::DecodeError;
 /// Handles requests from nodes of any region in the same way as client requests.
 #[async_trait]
 pub trait PeerRequestHandler: Send + Sync + 'static {
-    /// Executes an encoded [`PeerRequest`](crate::wire::requests::PeerRequest) within its timeout
-    /// and returns the encoded response. Dropping the future does not undo its writes.
+    /// Executes an encoded request within its timeout and returns the encoded response. Dropping
+    /// the future does not undo its writes.
     async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError>;
 }
 

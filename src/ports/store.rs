@@ -7,6 +7,8 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 pub use crate::ports::write_set::{Update, WriteSet};
 use crate::wire::keys::row::KeyRange;
@@ -36,10 +38,12 @@ pub enum Family {
     Chunks,
     /// Chunk references held by this node's rows and manifests.
     References,
+    /// Search indexes of buckets. See `wire/keys/search.rs`.
+    Search,
 }
 
 impl Family {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Meta,
         Self::Log,
         Self::LogSeqs,
@@ -51,6 +55,7 @@ impl Family {
         Self::Staging,
         Self::Chunks,
         Self::References,
+        Self::Search,
     ];
 
     /// The persisted name.
@@ -68,6 +73,7 @@ impl Family {
             Self::Staging => "staging",
             Self::Chunks => "chunks",
             Self::References => "references",
+            Self::Search => "search",
         }
     }
 }
@@ -252,6 +258,14 @@ impl PageBuilder {
     }
 }
 
+/// The capacity of the volume that holds a node's data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DiskSpace {
+    pub total_bytes: u64,
+    /// Bytes available to unprivileged users, including the node's disk reserve.
+    pub available_bytes: u64,
+}
+
 /// An ordered key-value store with column families.
 ///
 /// A read observes every write that returned before the read started. All methods may block on disk
@@ -296,6 +310,11 @@ pub trait Store: Send + Sync + 'static {
     /// Returns the error that the write would fail with.
     fn check_writable(&self, _bytes: u64) -> Result<(), StoreError> {
         Ok(())
+    }
+
+    /// Measures the store's volume. Returns `None` if there is no volume or it cannot be measured.
+    fn disk_space(&self) -> Option<DiskSpace> {
+        None
     }
 
     /// Returns the number of times the store has been reopened after a failed write. A change means

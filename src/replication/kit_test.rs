@@ -338,7 +338,9 @@ impl TestNode {
         let mut builder = EntryBuilder::new(loaded.state, &rows);
         change(&mut builder);
         let now = self.handles.clock.now();
-        let built = builder.finish(&mut loaded.digest, &hasher, now, &loaded.usage);
+        let built = builder
+            .finish(&mut loaded.digest, &hasher, now, &loaded.usage)
+            .unwrap();
         store.write(&[built.writes], Durability::Synced).unwrap();
         self.handles
             .partitions

@@ -12,7 +12,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::model::limits;
-use crate::ports::store::{StoreError, WriteSet};
+use crate::ports::store::{DiskSpace, StoreError, WriteSet};
 
 #[derive(Debug, Clone, Copy)]
 struct Reading {
@@ -60,11 +60,18 @@ impl DiskReserve {
 
     /// Returns the bytes available to unprivileged users on the volume, bypassing the cache.
     pub(super) fn free_bytes(&self) -> Result<u64, StoreError> {
+        Ok(self.disk_space()?.available_bytes)
+    }
+
+    pub(super) fn disk_space(&self) -> Result<DiskSpace, StoreError> {
         let volume = rustix::fs::statvfs(&self.dir).map_err(|error| StoreError::Engine {
             path: self.dir.clone(),
             detail: format!("cannot read the free space of its volume: {error}"),
         })?;
-        Ok(volume.f_bavail.saturating_mul(volume.f_frsize))
+        Ok(DiskSpace {
+            total_bytes: volume.f_blocks.saturating_mul(volume.f_frsize),
+            available_bytes: volume.f_bavail.saturating_mul(volume.f_frsize),
+        })
     }
 
     /// Admits a write, or rejects it with [`StoreError::DiskFull`].

@@ -28,7 +28,9 @@ use super::rocks_shred::Shredder;
 use super::rocks_view::Views;
 use super::torn_tail;
 use crate::model::limits;
-use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet};
+use crate::ports::store::{
+    DiskSpace, Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet,
+};
 use crate::wire::keys::row::KeyRange;
 
 /// Number of level-0 files in a family at which writes are slowed down. This is the RocksDB
@@ -361,6 +363,10 @@ impl Store for RocksStore {
             self.has_trimmed.store(true, Ordering::Release);
         }
         Ok(())
+    }
+
+    fn disk_space(&self) -> Option<DiskSpace> {
+        self.reserve.disk_space().ok()
     }
 
     fn check_writable(&self, bytes: u64) -> Result<(), StoreError> {

@@ -163,7 +163,8 @@ impl Resources {
             | Family::Rows
             | Family::Names
             | Family::Idempotency
-            | Family::Chunks => true,
+            | Family::Chunks
+            | Family::Search => true,
             // These are mostly scanned, and point reads target keys that exist.
             Family::Log | Family::ConflictLog | Family::Raft | Family::Staging | Family::References => false,
         };
@@ -177,7 +178,7 @@ impl Resources {
             options.set_memtable_whole_key_filtering(true);
             options.set_memtable_prefix_bloom_ratio(0.02);
         }
-        if family == Family::Names {
+        if matches!(family, Family::Names | Family::Search) {
             // Compact files with long runs of deletion markers, which listings would have to skip.
             // This also covers a namespace that is only a small part of the family.
             options.add_compact_on_deletion_collector_factory(4096, 4000, 0.0);

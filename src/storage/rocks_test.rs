@@ -46,6 +46,7 @@ fn open_creates_missing_column_families() {
         Family::Staging,
         Family::Chunks,
         Family::References,
+        Family::Search,
     ] {
         check_open_without_family(newer);
     }

@@ -20,6 +20,7 @@ use crate::model::partition::PartitionState;
 use crate::model::raft::RaftIndex;
 use crate::model::replication::inbox::MissingRange;
 use crate::model::rows::TombstoneTally;
+use crate::model::search::SearchIndexes;
 use crate::model::session::SessionToken;
 use crate::model::vector::VersionVector;
 use crate::topology::group_table::GroupTable;
@@ -53,6 +54,7 @@ pub struct PartitionView {
     pub tombstones: TombstoneTally,
     /// The regions that kept the tombstones from becoming stable in the last purge round.
     pub purge_blocked_by: Vec<RegionId>,
+    pub search_indexes: SearchIndexes,
     /// Number of remote commits waiting for their dependencies.
     pub held_commits: usize,
     /// Missing changes that could not be fetched from any other region.
@@ -95,6 +97,7 @@ impl PartitionView {
         self.log_bytes = state.log_bytes;
         self.losing_versions_written = state.losing_versions_written;
         self.tombstones = state.tombstones;
+        self.search_indexes.clone_from(&state.search_indexes);
     }
 
     /// Returns the timestamp up to which all changes from `region` have been applied. Not needed

@@ -31,6 +31,7 @@ pub mod namespace;
 pub mod pauses;
 pub mod raft;
 pub mod region_list;
+pub mod relay;
 pub mod requests;
 pub mod session;
 pub mod snapshot;

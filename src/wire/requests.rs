@@ -62,6 +62,9 @@ pub enum PeerRequest {
     Log(PartitionId, Box<LogRequest>),
     /// Returns the end of the log of each partition that the node leads.
     LogEnds,
+    /// Executes an encoded [`RelayedRequest`](crate::wire::relay::RelayedRequest), which is
+    /// encrypted if the sender has `auth.key`.
+    Relay(Bytes),
 }
 
 /// A query that supports a decommission, an eviction or a readmission.
@@ -114,6 +117,7 @@ impl PeerRequest {
             Self::Vote { subject, proposal } => check_vote(subject, proposal)?,
             Self::Log(..)
             | Self::LogEnds
+            | Self::Relay(_)
             | Self::Departure(_)
             | Self::Status
             | Self::Digest

@@ -258,6 +258,7 @@ fn invalid_reads_are_rejected() {
     };
     let conflicts = |limit| {
         Action::Read(Query::Conflicts {
+            is_newest_first: false,
             namespace: None,
             from: Bytes::new(),
             limit,

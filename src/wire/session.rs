@@ -3,6 +3,9 @@
 //! the next request.
 //!
 //! Decoding does not depend on the region list, so a token stays valid when the list changes.
+//!
+//! The libraries in `src/clients` read the timestamps, so update them with the format (decision
+//! 0079).
 
 use crate::model::hlc::Hlc;
 use crate::model::ids::{ClusterName, RegionId};
@@ -60,7 +63,8 @@ impl TokenCodec {
         }
     }
 
-    /// Returns the codec of a cluster that was created by the given restore. 0 stands for no restore.
+    /// Returns the codec of a cluster that was created by the given restore. 0 stands for no
+    /// restore.
     #[must_use]
     pub fn restored(self, restore_id: u64) -> Self {
         let cluster_tag = (u32::from_be_bytes(self.cluster_tag) ^ restore_id as u32).to_be_bytes();

@@ -24,6 +24,8 @@ const COMMIT_FORMAT: u8 = 1;
 const PARTITION_STATE_FORMAT: u8 = 3;
 const LINEAGE_FORMAT: u8 = 1;
 const CONFLICT_LOG_FORMAT: u8 = 1;
+/// A conflict log entry followed by its content type.
+const TYPED_CONFLICT_LOG_FORMAT: u8 = 2;
 const LOST_OBJECT_FORMAT: u8 = 1;
 const UNUSED_FORMAT: u8 = 1;
 
@@ -215,6 +217,7 @@ pub fn encode_partition_state(state: &PartitionState) -> Vec<u8> {
         vector: state.lineage.prune(&state.vector),
         lineage: Lineage::default(),
         timestamps: state.timestamps.clone(),
+        search_indexes: state.search_indexes.clone(),
         ..*state
     };
     codec::encode_versioned(PARTITION_STATE_FORMAT, &pruned)
@@ -273,6 +276,9 @@ pub struct ConflictLogEntry {
     /// encoded with [`encode_lost_object`].
     pub value: Option<Bytes>,
     pub reason: LossReason,
+    /// Content type of the losing value, if the record is a register.
+    #[serde(skip)]
+    pub content_type: Option<String>,
 }
 
 impl From<RowConflict> for ConflictLogEntry {
@@ -286,8 +292,13 @@ impl From<RowConflict> for ConflictLogEntry {
             field: sub_key,
             winner: losing.winner,
             losing_version: losing.version,
+            content_type: match &losing.value {
+                Some(LostValue::Register(content)) => Some(content.content_type.clone()),
+                _ => None,
+            },
             value: losing.value.map(|value| match value {
                 LostValue::Bytes(bytes) => bytes,
+                LostValue::Register(content) => content.payload,
                 LostValue::Object(value) => encode_lost_object(&value).into(),
             }),
             reason: losing.reason,
@@ -312,7 +323,10 @@ pub fn decode_lost_object(bytes: &[u8]) -> Result<ObjectValue, DecodeError> {
 
 #[must_use]
 pub fn encode_conflict_log_entry(entry: &ConflictLogEntry) -> Vec<u8> {
-    codec::encode_versioned(CONFLICT_LOG_FORMAT, entry)
+    match &entry.content_type {
+        Some(content_type) => codec::encode_versioned(TYPED_CONFLICT_LOG_FORMAT, &(entry, content_type)),
+        None => codec::encode_versioned(CONFLICT_LOG_FORMAT, entry),
+    }
 }
 
 /// Decodes the output of [`encode_conflict_log_entry`].
@@ -320,7 +334,15 @@ pub fn encode_conflict_log_entry(entry: &ConflictLogEntry) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
 pub fn decode_conflict_log_entry(bytes: &[u8]) -> Result<ConflictLogEntry, DecodeError> {
-    codec::decode_versioned("a conflict log entry", CONFLICT_LOG_FORMAT, bytes)
+    const SUBJECT: &str = "a conflict log entry";
+    if bytes.first() != Some(&TYPED_CONFLICT_LOG_FORMAT) {
+        return codec::decode_versioned(SUBJECT, CONFLICT_LOG_FORMAT, bytes);
+    }
+    let (entry, content_type) = codec::decode_versioned(SUBJECT, TYPED_CONFLICT_LOG_FORMAT, bytes)?;
+    Ok(ConflictLogEntry {
+        content_type: Some(content_type),
+        ..entry
+    })
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ fn partition_state() -> PartitionState {
         losing_versions_written: 2,
         tombstones: crate::model::rows::TombstoneTally { count: 1, bytes: 70 },
         unlogged: Unlogged::default(),
+        search_indexes: Default::default(),
     }
 }
 

@@ -92,6 +92,52 @@ async fn dev_serves_all_regions_and_keeps_data_unless_fresh() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn one_dev_endpoint_controls_both_sides_of_a_partition() {
+    let cluster = Cluster::prepare("").await;
+    let dev = Dev::start(&cluster, &cluster.dir().join("dev"), &[]).await;
+    let us = cluster.us();
+    assert!(dev.read_output().contains(&format!("{}/console/", us.url())));
+    us.call("GET", "/console/", "").await.expect(200);
+    assert_eq!(us.call("GET", "/v1/topology", "").await.json()["dev"], true);
+    let in_eu = async |method: &str, path: &str, body: &str| {
+        us.try_call(method, path, &[("atoll-target", "eu-west")], body.into())
+            .await
+            .unwrap()
+    };
+    let set_links = async |action: &str| {
+        for peer in ["us-east", "ap-south"] {
+            in_eu("POST", &format!("/v1/cluster/links/{peer}/{action}"), "")
+                .await
+                .expect(204);
+        }
+    };
+    for region in cluster.regions() {
+        region.put(region.id, "ready").await;
+    }
+    set_links("pause").await;
+    let path = "/v1/data/demo/registers/k";
+    in_eu("PUT", path, "eu").await.expect(204);
+    us.call("PUT", path, "us").await.expect(204);
+    assert_eq!(in_eu("GET", path, "").await.text(), "eu");
+    let status = in_eu("GET", "/v1/cluster/status", "").await.json();
+    assert!(
+        status["problems"]
+            .to_string()
+            .contains("the link to us-east is paused"),
+        "{status}"
+    );
+    assert!(status["requests"]["count"].as_u64() >= Some(3), "{status}");
+    assert!(status["disk"]["total_bytes"].as_u64() > Some(0), "{status}");
+    set_links("resume").await;
+    cluster.converged().await;
+    let conflicts = us.conflicts().await;
+    let id = conflicts[0]["id"].as_str().unwrap();
+    atoll(&["conflicts", "restore", id, "--endpoint", &us.url()]).expect(0);
+    assert_eq!(us.call("GET", path, "").await.text(), "eu");
+    dev.stop(Signal::INT).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn dev_applies_configured_wan_latency() {
     let links = "[[link]]\nbetween = [\"us-east\", \"eu-west\"]\nround_trip_ms = 120\n";
     let cluster = Cluster::prepare(links).await;

@@ -4,9 +4,13 @@ import argparse
 import sys
 
 import backups
+import console
+from clients import clients
 from feed import feed
 from notifications import notifications
 from runner import run_all
+from shop import shop
+from sso import sso
 
 CASES = {
     "point-in-time": backups.point_in_time,
@@ -15,6 +19,12 @@ CASES = {
     "faults": backups.faults,
     "feed": feed,
     "notifications": notifications,
+    "console-demo": console.demo,
+    "console-pages": console.pages,
+    "console-security": console.security,
+    "sso": sso,
+    "clients": clients,
+    "shop": shop,
 }
 
 # Exit status that scripts/lib.sh reports as a skipped step.

@@ -16,7 +16,8 @@ use s3s::{S3Error, S3ErrorCode, S3Result};
 
 use crate::admission::Admission;
 use crate::api::access::{self, Caller};
-use crate::api::problem::{Code, Problem};
+use crate::api::credentials::{Identity, Verified};
+use crate::api::problem::Code;
 use crate::api::s3::body::decode_chunks;
 use crate::api::s3::call::{Authorized, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
 use crate::api::s3::checksums::{BodyHasher, ExpectedDigests, check_length};
@@ -66,10 +67,10 @@ impl Call {
     fn denied(&self, caller: &Caller, action: &str) -> S3Error {
         self.trail.lock().has_denial = true;
         // Report a cross-site or proxy rejection if that is the cause. Anonymous clients that have
-        // a role already passed those checks, and repeating them would count the request twice.
+        // a role already passed those checks.
         if caller.principal == Principal::Anonymous
             && caller.grant.namespaces.is_some()
-            && let Err(rejection) = access::admit_anonymous(&self.api.security, &self.head.headers)
+            && let Err(rejection) = access::verify_anonymous(&self.api.security, &self.head.headers)
             && rejection.code() == Code::Forbidden
         {
             return S3Error::from(rejection);
@@ -307,9 +308,12 @@ impl Call {
         Ok(Box::pin(self.api.objects.execute(request, admission)).await?)
     }
 
-    /// Identifies the caller and its permissions. Sets `principal` even if the request is rejected.
-    pub(super) fn caller(&self, principal: &mut Principal) -> Result<Caller, S3Error> {
-        let caller = self.identify(principal)?;
+    /// Identifies the caller and its permissions. Sets `identity` even if the request is rejected.
+    pub(super) fn caller(&self, identity: &mut Identity) -> Result<Caller, S3Error> {
+        let signer = self.signer.lock().holder.take();
+        let verified = signer.unwrap_or_else(|| self.anonymous());
+        *identity = verified.caller.identity();
+        let caller = verified.admit(&self.api.security)?;
         self.claim_connection(caller.principal, caller.usage.as_ref())?;
         Ok(caller)
     }
@@ -324,37 +328,25 @@ impl Call {
         Ok(server::claim_connection(&self.head.extensions, owner)?)
     }
 
-    fn identify(&self, principal: &mut Principal) -> Result<Caller, Problem> {
-        let signer = self.signer.lock().holder.take();
-        let Some((id, holder)) = signer else {
-            return self.admit_anonymous();
-        };
-        *principal = Principal::Key(id);
-        access::admit_key(&self.api.security, id, holder)
-    }
-
-    /// Admits an unsigned request. If anonymous clients have no role, or the request is cross-site
-    /// or proxied, the caller gets only the access that buckets grant publicly.
-    fn admit_anonymous(&self) -> Result<Caller, Problem> {
-        match access::admit_anonymous(&self.api.security, &self.head.headers) {
-            Err(rejection) if rejection.code() != Code::TooManyRequests => {
-                let public_only = Grant {
-                    namespaces: Some(BTreeSet::new()),
-                    ..Grant::for_role(Role::Reader)
-                };
-                access::admit_anonymous_with(&self.api.security, public_only)
-            }
-            result => result,
-        }
+    /// Identifies an unsigned request. If anonymous clients have no role, or the request is
+    /// cross-site or proxied, the caller gets only the access that buckets grant publicly.
+    fn anonymous(&self) -> Verified {
+        access::verify_anonymous(&self.api.security, &self.head.headers).unwrap_or_else(|_| {
+            let public_only = Grant {
+                namespaces: Some(BTreeSet::new()),
+                ..Grant::for_role(Role::Reader)
+            };
+            Verified::anonymous(&self.api.security, public_only)
+        })
     }
 
     /// Authorizes and admits a request.
     async fn authorize_request(
         &self,
         requested: &RequestedOperation,
-        principal: &mut Principal,
+        identity: &mut Identity,
     ) -> Result<Authorized, S3Error> {
-        let caller = self.caller(principal)?;
+        let caller = self.caller(identity)?;
         let operation = requested.operation.as_str();
         let bucket = match &requested.bucket {
             Some(name) => {
@@ -454,10 +446,10 @@ impl S3Access for Access {
             key: path.get_object_key().map(str::to_owned),
         };
         let call = &self.0;
-        let mut principal = Principal::Anonymous;
-        let decision = call.authorize_request(&requested, &mut principal).await;
-        let mut audited = call.audited(&requested, principal, false);
-        call.trail.lock().identified = Some((requested.clone(), principal));
+        let mut identity = Identity::ANONYMOUS;
+        let decision = call.authorize_request(&requested, &mut identity).await;
+        let mut audited = call.audited(&requested, &identity, false);
+        call.trail.lock().identified = Some((requested.clone(), identity));
         let mut audit_result = Ok(());
         if let Some(audited) = audited.as_mut().filter(|_| decision.is_ok()) {
             let parameters = call.parameters();

@@ -4,13 +4,14 @@
 use axum::http::{StatusCode, header};
 
 use crate::api::audit::AuditedRequest;
+use crate::api::credentials::Identity;
 use crate::api::endpoints::Verb;
 use crate::api::s3::call::Call;
 use crate::api::s3::headers::header_text;
 use crate::api::s3::permissions::{RequestedOperation, permission};
 use crate::api::s3::{guard, sts};
 use crate::auth::audit::Call as AuditedCall;
-use crate::model::access::{Principal, Role};
+use crate::model::access::Role;
 
 /// The audit state of one S3 request.
 #[derive(Default)]
@@ -18,7 +19,7 @@ pub(super) struct Trail {
     /// The pending audit log entry, which is completed when the response is ready.
     pub(super) audited: Option<Box<AuditedRequest>>,
     /// The operation and its caller, known once the signature has been verified.
-    pub(super) identified: Option<(RequestedOperation, Principal)>,
+    pub(super) identified: Option<(RequestedOperation, Identity)>,
     /// The access key ID whose secret was looked up to verify the signature.
     pub(super) claimed_key: Option<String>,
     /// Whether any authorization check denied access.
@@ -37,7 +38,7 @@ impl Call {
     pub(super) fn audited(
         &self,
         requested: &RequestedOperation,
-        principal: Principal,
+        identity: &Identity,
         is_denied: bool,
     ) -> Option<Box<AuditedRequest>> {
         let operation = requested.operation.as_str();
@@ -56,7 +57,7 @@ impl Call {
         AuditedRequest::new(
             security,
             &self.head,
-            principal,
+            identity,
             needed,
             is_security_event,
             describe,
@@ -92,7 +93,7 @@ impl Call {
             _ => status == StatusCode::FORBIDDEN,
         };
         let audited = trail.audited.or_else(|| match trail.identified {
-            Some((requested, principal)) if is_denied => self.audited(&requested, principal, true),
+            Some((requested, identity)) if is_denied => self.audited(&requested, &identity, true),
             None if status.is_client_error() => {
                 let claimed = trail.claimed_key.or_else(|| self.key_in_head());
                 let has_credentials =
@@ -126,7 +127,7 @@ impl Call {
         };
         let (security, needed) = (&self.api.security, (Role::Reader, false));
         let mut audited =
-            AuditedRequest::new(security, &self.head, Principal::Anonymous, needed, true, describe)?;
+            AuditedRequest::new(security, &self.head, &Identity::ANONYMOUS, needed, true, describe)?;
         if let Some(id) = claimed_key {
             audited.set_claimed_key(security, &id);
         }

@@ -2,7 +2,7 @@
 //!
 //! s3s verifies signatures with the secrets that this module supplies. An Atoll key's ID and secret
 //! serve as the S3 access key ID and secret access key. A request signed with temporary credentials
-//! is attributed to their parent key.
+//! is attributed to their parent.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -11,23 +11,23 @@ use async_trait::async_trait;
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3ErrorCode, S3Result};
 
-use crate::api::access;
+use crate::api::credentials::{self, Verified, find_key};
+use crate::api::problem::Code;
 use crate::api::s3::call::Call;
 use crate::api::s3::headers::header_text;
 use crate::api::s3::{errors, guard};
-use crate::api::state::Security;
-use crate::auth::temporary::{self, Parent, TemporaryKey, TokenError};
+use crate::auth::session::Session;
+use crate::auth::temporary::{self, TemporaryKey, TokenError};
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
-use crate::catalog::access::KeyHolder;
 use crate::model::access::AccessKeyId;
 use crate::ports::clock::Clock as _;
 
 /// The access key that a request claims to be signed with, and the state of signature verification.
 #[derive(Default)]
 pub(super) struct Signer {
-    /// The claimed access key. `None` for unsigned requests and for [`ANONYMOUS_ID`]. Consumed by
+    /// The claimed identity. `None` for anonymous requests and for [`ANONYMOUS_ID`]. Consumed by
     /// the access check, which runs only if the signature is valid.
-    pub(super) holder: Option<(AccessKeyId, KeyHolder)>,
+    pub(super) holder: Option<Verified>,
     /// Index of the secret being tried, newest first. A rotated key has two secrets during its
     /// grace period.
     attempt: usize,
@@ -82,33 +82,14 @@ impl S3Auth for SecretProvider {
             let now = security.clock.now();
             security.access.signer(id, now, |secret| SecretKey::from(secret))
         };
-        let (holder, mut secrets) = find(security, id, lookup).await?.ok_or_else(unknown_key)?;
+        let (holder, mut secrets) = find_key(security, id, lookup).await?.ok_or_else(unknown_key)?;
         let mut signer = self.0.signer.lock();
         // A secret may have expired since the last attempt, but at least one remains.
         let attempt = signer.attempt.min(secrets.len() - 1);
         signer.has_next = attempt + 1 < secrets.len();
-        signer.holder = Some((id, holder));
+        signer.holder = Some(Verified::key(id, holder));
         Ok(secrets.swap_remove(attempt))
     }
-}
-
-/// Finds an access key with `lookup`, waiting briefly in case the key is still being replicated.
-async fn find<T>(
-    security: &Security,
-    id: AccessKeyId,
-    lookup: impl Fn() -> Option<T>,
-) -> S3Result<Option<T>> {
-    if !security.authorizer.can_validate_keys() {
-        return Err(errors::error(
-            S3ErrorCode::ServiceUnavailable,
-            "this node cannot verify the access key because it is still syncing from other \
-             regions, or has received nothing from them for too long: try another region",
-        ));
-    }
-    Ok(match lookup() {
-        None => access::wait_for_key(security, id, lookup).await,
-        found => found,
-    })
 }
 
 /// Returns the session token of temporary credentials. The signature need not cover the token,
@@ -135,20 +116,21 @@ async fn temporary_secret(call: &Call, id: &str, token: &str) -> S3Result<Secret
         };
         errors::error(code, err.to_string())
     })?;
-    if let Some(parent) = key.parent {
-        let lookup = || {
-            let is_parent = |secret: &str| Parent::new(parent.id, secret) == parent;
-            let (holder, secrets) = security
-                .access
-                .signer(parent.id, security.clock.now(), is_parent)?;
-            secrets.contains(&true).then_some(holder)
-        };
-        let holder = find(security, parent.id, lookup).await?.ok_or_else(|| {
-            let detail = "the parent key of these temporary credentials was revoked or rotated, or has \
-                 not been replicated to this node yet: get new credentials with AssumeRole";
-            errors::error(S3ErrorCode::InvalidToken, detail)
-        })?;
-        call.signer.lock().holder = Some((parent.id, holder));
+    if let Some(parent) = key.parent.clone() {
+        let verified = credentials::resume(
+            security,
+            Session {
+                parent,
+                until: key.until,
+            },
+        )
+        .await;
+        let detail = "the parent key or rule of these temporary credentials was revoked or rotated, or has \
+             not been replicated to this node yet: get new credentials with AssumeRole";
+        call.signer.lock().holder = Some(verified.map_err(|problem| match problem.code() {
+            Code::Unauthenticated => errors::error(S3ErrorCode::InvalidToken, detail),
+            _ => problem.into(),
+        })?);
     }
     // If s3s processes the request twice, the token is the same both times.
     let _ = call.temporary.set(key);

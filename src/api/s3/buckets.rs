@@ -42,6 +42,7 @@ const LOCATION_BYTES_MAX: usize = 255;
 pub(super) fn owner_of(principal: Principal) -> String {
     match principal {
         Principal::Key(id) => id.to_string(),
+        Principal::User(user) => user.id.to_string(),
         Principal::Operator => "operator".to_owned(),
         Principal::Anonymous | Principal::Store => ANONYMOUS_ID.to_owned(),
     }

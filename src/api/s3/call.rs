@@ -20,6 +20,7 @@ use crate::api::s3::auth::Signer;
 use crate::api::s3::body::SharedBody;
 use crate::api::s3::errors::{error, invalid_argument};
 use crate::api::s3::forms::FormFields;
+use crate::api::s3::gateway::Gateway;
 use crate::api::s3::headers::{header_text, join_repeated};
 use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::state::S3Api;
@@ -169,12 +170,27 @@ impl Call {
         let host = header_text(&self.head.headers, "host").unwrap_or_default();
         let is_encrypted = self.head.extensions.get::<Encrypted>().is_some();
         let scheme = if is_encrypted { "https" } else { "http" };
-        format!("{scheme}://{host}{}", self.head.uri.path())
+        let prefix = self.gateway().map_or("", |_| "/v1/s3");
+        format!("{scheme}://{host}{prefix}{}", self.head.uri.path())
+    }
+
+    /// Returns `None` unless the request arrived through `/v1/s3`.
+    pub(super) fn gateway(&self) -> Option<&Gateway> {
+        self.head.extensions.get()
+    }
+
+    /// Returns the base domain, if the request may use virtual-hosted-style addressing.
+    pub(super) fn domain(&self) -> Option<&str> {
+        self.api
+            .settings
+            .s3_domain
+            .as_deref()
+            .filter(|_| self.gateway().is_none())
     }
 
     /// Returns the bucket name of a virtual-hosted-style request.
     pub(super) fn bucket_in_host(&self) -> Option<&str> {
-        let domain = self.api.settings.s3_domain.as_deref()?;
+        let domain = self.domain()?;
         bucket_in_host(header_text(&self.head.headers, "host")?, domain)
     }
 

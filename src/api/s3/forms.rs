@@ -115,11 +115,14 @@ pub(super) async fn read(call: &Call) -> S3Result<()> {
 pub(super) fn admit_file(call: &Call) -> S3Result<Admission> {
     let signer = call.signer.lock();
     let (principal, usage) = match &signer.holder {
-        Some((id, holder)) => (Principal::Key(*id), &holder.usage),
-        None => (Principal::Anonymous, &call.api.security.access.anonymous_usage),
+        Some(verified) => (verified.caller.principal, verified.caller.usage.as_ref()),
+        None => (
+            Principal::Anonymous,
+            Some(&call.api.security.access.anonymous_usage),
+        ),
     };
-    call.claim_connection(principal, Some(usage))?;
-    Ok(call.api.admitter.admit(0, Some(usage))?)
+    call.claim_connection(principal, usage)?;
+    Ok(call.api.admitter.admit(0, usage)?)
 }
 
 /// The fields of a form upload, normalized to match what s3s checks against the POST policy. Names

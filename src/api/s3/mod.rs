@@ -34,6 +34,7 @@ mod cors;
 mod documents;
 mod errors;
 mod forms;
+pub(super) mod gateway;
 mod guard;
 mod headers;
 pub(crate) mod lifecycle;
@@ -80,6 +81,8 @@ mod pools_test;
 #[cfg(test)]
 mod quota_test;
 #[cfg(test)]
+mod search_test;
+#[cfg(test)]
 mod sharing_test;
 #[cfg(test)]
 mod signatures_test;
@@ -114,6 +117,8 @@ use call::Call;
 use operations::Operations;
 use rewriting::RewriteRoute;
 
+pub(crate) use guard::PRESIGNED_SECONDS_MAX;
+
 /// Request extension that marks a request as received on the S3 port.
 #[derive(Debug, Clone, Copy)]
 pub struct S3Port;
@@ -129,7 +134,7 @@ static S3S_CONFIGS: LazyLock<[Arc<dyn S3ConfigProvider>; 2]> = LazyLock::new(|| 
         if is_form {
             // A form's policy sets its expiration, so the usual 15-minute skew limit does not
             // apply.
-            config.presigned_url_max_skew_time_secs = guard::PRESIGNED_SECONDS_MAX;
+            config.presigned_url_max_skew_time_secs = PRESIGNED_SECONDS_MAX;
         }
         Arc::new(StaticConfigProvider::new(Arc::new(config)))
     })
@@ -171,6 +176,11 @@ pub(super) async fn handle(api: Arc<S3Api>, request: Request) -> Result<Response
 }
 
 async fn respond(call: &Arc<Call>) -> Response<Body> {
+    if let Some(gateway) = call.gateway()
+        && let Err(error) = gateway.authenticate(call).await
+    {
+        return errors::response(error);
+    }
     if call.head.method == Method::OPTIONS {
         return cors::preflight(call).await.unwrap_or_else(errors::response);
     }
@@ -227,8 +237,8 @@ fn service_builder(call: &Arc<Call>) -> S3ServiceBuilder {
     builder.set_auth(SecretProvider(Arc::clone(call)));
     builder.set_access(Access(Arc::clone(call)));
     builder.set_config(Arc::clone(&S3S_CONFIGS[usize::from(forms::is_form(&call.head))]));
-    if let Some(domain) = &call.api.settings.s3_domain {
-        builder.set_host(Domain(domain.clone()));
+    if let Some(domain) = call.domain() {
+        builder.set_host(Domain(domain.to_owned()));
     }
     builder
 }
@@ -269,7 +279,10 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
         *response.body_mut() = Body::empty();
         response.headers_mut().remove(header::CONTENT_TYPE);
     }
-    cors::allow(call, response).await;
+    match call.gateway() {
+        Some(_) => gateway::confine(response.headers_mut()),
+        None => cors::allow(call, response).await,
+    }
     let is_rejected = response.status().is_client_error() || response.status().is_server_error();
     let headers = response.headers_mut();
     if is_rejected && !headers.contains_key(header::CONTENT_TYPE) {

@@ -17,11 +17,8 @@ use crate::api::s3::rewriting::EXPIRES_PARAMETER;
 use crate::api::s3::versions::{require_present, visible_version_id};
 use crate::api::s3::{checksums, conditions, guard, lifecycle, tags};
 use crate::model::ids::Key;
-use crate::model::object::ObjectVersion;
+use crate::model::object::{CONTENT_TYPE_DEFAULT, ObjectVersion};
 use crate::model::results::ObjectView;
-
-/// Content type of objects uploaded without one, as in S3.
-const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";
 
 /// A resolved read: the object version, byte range and response headers.
 struct ObjectRead {

@@ -126,6 +126,7 @@ async fn policies_are_evaluated_against_the_affected_version() {
             principal: Principal::Anonymous,
             grant: empty_grant,
             usage: None,
+            session: None,
         },
         admission: call.api.admitter.admit(0, None).unwrap(),
         bucket: Some("photos".parse().unwrap()),

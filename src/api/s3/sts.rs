@@ -1,5 +1,5 @@
-//! STS `AssumeRole`, which exchanges an access key for temporary credentials. As in MinIO and Ceph,
-//! it is served on the S3 port.
+//! STS `AssumeRole` and `AssumeRoleWithWebIdentity`, which exchange an access key or a JWT for
+//! temporary credentials. As in MinIO and Ceph, they are served on the S3 port.
 //!
 //! s3s verifies the signature, and no state is stored. `auth` validates temporary credentials and
 //! `access` enforces their session policies.
@@ -12,17 +12,22 @@ use async_trait::async_trait;
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use quick_xml::escape::escape;
 use ring::digest::{SHA256, digest};
 use s3s::route::S3Route;
 use s3s::{Body, HttpRequest, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 
 use crate::admission::Admissions;
 use crate::api::audit::AuditedRequest;
+use crate::api::credentials::{self, Identity};
+use crate::api::responses;
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::{self, error};
 use crate::api::s3::{checksums, forms, guard, service_builder};
 use crate::auth::audit::Call as AuditedCall;
-use crate::auth::temporary::{Parent, TemporaryKey};
+use crate::auth::oidc::OidcError;
+use crate::auth::session::Parent;
+use crate::auth::temporary::TemporaryKey;
 use crate::model::access::{Principal, Role};
 use crate::model::limits;
 use crate::model::policy::Policy;
@@ -30,8 +35,12 @@ use crate::ports::clock::format_wall_time;
 
 const XMLNS: &str = "https://sts.amazonaws.com/doc/2011-06-15/";
 /// Parameters that clients always send but Atoll ignores. There are no roles to assume, because the
-/// access key identifies the caller.
+/// access key or token identifies the caller.
 const IGNORED: [&str; 3] = ["Version", "RoleArn", "ExternalId"];
+const ASSUME_ROLE: &str = "AssumeRole";
+const WEB_IDENTITY: &str = "AssumeRoleWithWebIdentity";
+
+type Parameters = BTreeMap<String, String>;
 
 /// Returns whether this is an STS request, recognized as a POST that names no bucket. No S3
 /// operation has that form.
@@ -45,10 +54,26 @@ pub(super) fn is_sts_request(call: &Call) -> bool {
 
 /// Handles an STS request.
 pub(super) async fn handle(call: &Arc<Call>) -> S3Result<Response<axum::body::Body>> {
-    let body = signed_body(call).await?;
+    let body = read_body(call).await?;
+    let parameters = parameters(call.head.uri.query().unwrap_or_default(), &body)?;
+    if parameters
+        .get("Action")
+        .is_some_and(|action| action == WEB_IDENTITY)
+    {
+        let mut identity = Identity::ANONYMOUS;
+        let key = web_identity_key(call, parameters, &mut identity).await;
+        audit(call, WEB_IDENTITY, &identity, key.as_ref().ok()).await?;
+        let document = issue_credentials(call, WEB_IDENTITY, &key?);
+        return Ok(responses::raw(
+            StatusCode::OK,
+            HeaderValue::from_static("text/xml"),
+            document,
+        ));
+    }
+    check_signed(call, &body)?;
     loop {
         let mut builder = service_builder(call);
-        builder.set_route(AssumeRole(Arc::clone(call), body.clone()));
+        builder.set_route(AssumeRole(Arc::clone(call), parameters.clone()));
         let request = HttpRequest::from_parts(call.head.clone(), Body::from(body.clone()));
         let response = builder
             .build()
@@ -73,21 +98,60 @@ pub(super) fn as_error(document: &str, status: StatusCode, id: &str) -> String {
     document.replace("<Error>", &start).replace("</Error>", &end)
 }
 
-/// Reads the body and requires the signature to cover it. Otherwise an attacker could strip the
-/// session policy.
-async fn signed_body(call: &Call) -> S3Result<Bytes> {
+/// Verifies a web identity token and builds the requested credentials.
+async fn web_identity_key(
+    call: &Call,
+    mut parameters: Parameters,
+    identity: &mut Identity,
+) -> S3Result<TemporaryKey> {
+    let security = &call.api.security;
+    let token = parameters.remove("WebIdentityToken").unwrap_or_default();
+    // SDKs send the content of the token file, including any trailing newline.
+    let session = security
+        .access
+        .rules
+        .providers
+        .authenticate(token.trim(), call.now())
+        .await;
+    let session = session.map_err(|cause| {
+        let (code, status) = match cause {
+            OidcError::Invalid(_) | OidcError::Rejected(_) => {
+                ("InvalidIdentityToken", StatusCode::UNAUTHORIZED)
+            }
+            OidcError::Expired => ("ExpiredTokenException", StatusCode::UNAUTHORIZED),
+            OidcError::NoRule { .. } => ("AccessDenied", StatusCode::FORBIDDEN),
+            OidcError::Unavailable(_) => ("IDPCommunicationError", StatusCode::SERVICE_UNAVAILABLE),
+        };
+        errors::custom_error(code, status, cause.to_string())
+    })?;
+    let verified = credentials::resume(security, session.clone()).await?;
+    call.signer.lock().holder = Some(verified);
+    call.caller(identity)?;
+    requested_key(call, Some(session.parent), parameters)
+}
+
+async fn read_body(call: &Call) -> S3Result<Bytes> {
     guard::check(&call.head)?;
     // Not charged to a client: the caller is still unknown, and the body limit is below the limit
     // for a request head.
     let admission = Admissions::default().admit(0, None)?;
-    let body = call.body.read(&admission, limits::STS_BODY_BYTES_MAX).await;
-    let body = body.map_err(|err| match err.code() {
-        S3ErrorCode::EntityTooLarge => policy_too_large(),
+    let body = call.body.read(&admission, limits::TOKEN_BODY_BYTES_MAX).await;
+    body.map_err(|err| match err.code() {
+        S3ErrorCode::EntityTooLarge if call.head.headers.contains_key(header::AUTHORIZATION) => {
+            policy_too_large()
+        }
         _ => err,
-    })?;
+    })
+}
+
+/// Requires the signature to cover the body. Otherwise an attacker could strip the session policy.
+fn check_signed(call: &Call, body: &[u8]) -> S3Result<()> {
+    if body.len() > limits::STS_BODY_BYTES_MAX {
+        return Err(policy_too_large());
+    }
     let (headers, hash) = (
         &call.head.headers,
-        HEXLOWER.encode(digest(&SHA256, &body).as_ref()),
+        HEXLOWER.encode(digest(&SHA256, body).as_ref()),
     );
     // Without this header, s3s hashes the body itself to verify the signature.
     let is_covered = headers
@@ -96,11 +160,11 @@ async fn signed_body(call: &Call) -> S3Result<Bytes> {
     if !is_covered || !headers.contains_key(header::AUTHORIZATION) {
         return Err(not_signed());
     }
-    Ok(body)
+    Ok(())
 }
 
 /// An s3s route that handles `AssumeRole` after signature verification.
-struct AssumeRole(Arc<Call>, Bytes);
+struct AssumeRole(Arc<Call>, Parameters);
 
 #[async_trait]
 impl S3Route for AssumeRole {
@@ -109,20 +173,20 @@ impl S3Route for AssumeRole {
     }
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let Self(call, body) = self;
-        let mut principal = Principal::Anonymous;
-        let key = call.caller(&mut principal).and_then(|_| {
+        let Self(call, parameters) = self;
+        let mut identity = Identity::ANONYMOUS;
+        let key = call.caller(&mut identity).and_then(|caller| {
             let signed = request.credentials.as_ref();
             let signed = signed.filter(|_| request.service.as_deref() == Some("sts"));
             let secret = signed.ok_or_else(not_signed)?.secret_key.expose();
-            let parent = match principal {
-                Principal::Key(id) => Some(Parent::new(id, secret)),
+            let parent = match caller.principal {
+                Principal::Key(id) => Some(Parent::key(id, secret)),
                 _ => None,
             };
-            requested_key(call, parent, body)
+            requested_key(call, parent, parameters.clone())
         });
-        audit(call, principal, key.as_ref().ok()).await?;
-        let mut response = S3Response::new(Body::from(issue_credentials(call, &key?)));
+        audit(call, ASSUME_ROLE, &identity, key.as_ref().ok()).await?;
+        let mut response = S3Response::new(Body::from(issue_credentials(call, ASSUME_ROLE, &key?)));
         response
             .headers
             .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/xml"));
@@ -131,17 +195,19 @@ impl S3Route for AssumeRole {
 }
 
 /// Validates the request parameters and builds the requested temporary credentials.
-fn requested_key(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<TemporaryKey> {
+fn requested_key(call: &Call, parent: Option<Parent>, mut parameters: Parameters) -> S3Result<TemporaryKey> {
     if call.temporary.get().is_some() {
         let detail = "temporary credentials cannot call AssumeRole, which could extend their lifetime or \
              permissions: sign with the parent access key";
         return Err(error(S3ErrorCode::AccessDenied, detail));
     }
-    let mut parameters = parameters(call.head.uri.query().unwrap_or_default(), body)?;
-    if parameters.remove("Action").as_deref() != Some("AssumeRole") {
+    if !matches!(
+        parameters.remove("Action").as_deref(),
+        Some(ASSUME_ROLE | WEB_IDENTITY)
+    ) {
         return Err(bad_request(
             "InvalidAction",
-            "the only supported STS action is AssumeRole: send Action=AssumeRole",
+            "the STS action is not supported: use AssumeRole or AssumeRoleWithWebIdentity",
         ));
     }
     let (min, max) = (
@@ -185,7 +251,7 @@ fn requested_key(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<T
 }
 
 /// Merges the query and body parameters. Both are signed, and a policy in either must be enforced.
-fn parameters(query: &str, body: &[u8]) -> S3Result<BTreeMap<String, String>> {
+fn parameters(query: &str, body: &[u8]) -> S3Result<Parameters> {
     let mut parameters = BTreeMap::new();
     for (name, value) in form_urlencoded::parse(query.as_bytes()).chain(form_urlencoded::parse(body)) {
         if parameters.insert(name.to_string(), value.into_owned()).is_some() {
@@ -210,15 +276,15 @@ fn policy(text: &str) -> S3Result<Policy> {
     })
 }
 
-/// Records an `AssumeRole` request in the audit log. Any key with the reader role can request
+/// Records an STS request in the audit log. Any key with the reader role can request
 /// credentials, so logging is rate-limited unless `audit.data` is on.
-async fn audit(call: &Call, principal: Principal, key: Option<&TemporaryKey>) -> S3Result<()> {
+async fn audit(call: &Call, action: &str, identity: &Identity, key: Option<&TemporaryKey>) -> S3Result<()> {
     let describe = || AuditedCall {
         resource: key.map(|key| key.session.clone()).unwrap_or_default(),
-        ..call.audited_call("sts.AssumeRole".to_owned())
+        ..call.audited_call(format!("sts.{action}"))
     };
     let (security, needed) = (&call.api.security, (Role::Reader, false));
-    let mut audited = AuditedRequest::new(security, &call.head, principal, needed, true, describe);
+    let mut audited = AuditedRequest::new(security, &call.head, identity, needed, true, describe);
     if let (Some(audited), Some(key)) = (&mut audited, key) {
         let until = format_wall_time(key.until);
         audited.begin(security, &[("until", until.as_str())]).await?;
@@ -227,14 +293,25 @@ async fn audit(call: &Call, principal: Principal, key: Option<&TemporaryKey>) ->
     Ok(())
 }
 
-/// Issues the credentials and builds the response document. No value needs XML escaping.
-fn issue_credentials(call: &Call, key: &TemporaryKey) -> String {
+/// Issues the credentials and builds the response document.
+fn issue_credentials(call: &Call, action: &str, key: &TemporaryKey) -> String {
     let credentials = key.issue(call.api.security.access.rules.auth_key.as_deref());
+    let user = match &key.parent {
+        Some(Parent::User(user)) => format!(
+            "<SubjectFromWebIdentityToken>{}</SubjectFromWebIdentityToken><AssumedRoleUser>\
+             <Arn>arn:aws:sts:::assumed-role/{id}/{session}</Arn>\
+             <AssumedRoleId>{id}:{session}</AssumedRoleId></AssumedRoleUser>",
+            escape(user.subject.as_str()),
+            id = user.principal.id,
+            session = key.session,
+        ),
+        _ => String::new(),
+    };
     format!(
-        "<AssumeRoleResponse xmlns=\"{XMLNS}\"><AssumeRoleResult><Credentials>\
+        "<{action}Response xmlns=\"{XMLNS}\"><{action}Result><Credentials>\
          <AccessKeyId>{}</AccessKeyId><SecretAccessKey>{}</SecretAccessKey>\
-         <SessionToken>{}</SessionToken><Expiration>{}</Expiration></Credentials></AssumeRoleResult>\
-         <ResponseMetadata><RequestId>{}</RequestId></ResponseMetadata></AssumeRoleResponse>",
+         <SessionToken>{}</SessionToken><Expiration>{}</Expiration></Credentials>{user}</{action}Result>\
+         <ResponseMetadata><RequestId>{}</RequestId></ResponseMetadata></{action}Response>",
         credentials.id,
         credentials.secret,
         credentials.token,
@@ -261,7 +338,7 @@ fn policy_too_large() -> S3Error {
 }
 
 fn not_signed() -> S3Error {
-    let detail = "AssumeRole, the only supported STS action, requires an access key: sign the request in \
+    let detail = "AssumeRole requires an access key: sign the request in \
          the Authorization header for the service sts, including the hash of the body";
     error(S3ErrorCode::AccessDenied, detail)
 }

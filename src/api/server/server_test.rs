@@ -309,7 +309,7 @@ async fn a_proxy_header_is_read_in_pieces_before_http_or_tls() {
             }
             let mut stream = match tls {
                 None => Either::Left(stream),
-                Some(_) => Either::Right(certificate.client_tls().connect(stream).await.unwrap()),
+                Some(_) => Either::Right(certificate.connect(stream).await.unwrap()),
             };
             let request = b"PUT / HTTP/1.1\r\nConnection: close\r\n\r\n";
             stream.write_all(request).await.unwrap();

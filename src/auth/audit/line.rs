@@ -21,10 +21,13 @@ const PROOF_PREFIX: &str = ",\"proof\":\"";
 /// A protocol-independent description of a request. Never contains values, secrets or tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Call {
-    /// The principal: an access key ID, `operator` for a login derived from `auth.key`, `anonymous`
-    /// for an anonymous client, or `node` for events about the log itself.
+    /// The principal: the ID of an access key or user, `operator` for a login derived from
+    /// `auth.key`, `anonymous` for an anonymous client, or `node` for events about the log itself.
     pub who: String,
-    /// Human-readable name of the access key.
+    /// The identity provider's name and the user's `sub` claim, as `PROVIDER:SUBJECT`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
+    /// Human-readable name of the access key or user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// The tenant that owns the access key, if any. If set, other names in the event, such as
@@ -48,6 +51,12 @@ pub struct Call {
     /// this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarded_for: Option<String>,
+    /// The region or node to which this node relayed the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// The node that relayed the request to this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub via: Option<String>,
     /// Stable action name that does not depend on the URL path, such as `key.create`.
     pub action: String,
     /// Target of the action. Empty if the action name alone identifies the target.

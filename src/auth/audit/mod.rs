@@ -7,6 +7,7 @@
 
 mod file;
 mod line;
+mod tail;
 mod throttle;
 mod verify;
 mod writer;
@@ -35,6 +36,7 @@ use throttle::Throttle;
 use writer::{AuditPriority, Entry, Message, Writer};
 
 pub use line::{Call, Line};
+pub use tail::{AuditCursor, AuditPage};
 pub use throttle::{Client, Source};
 pub use verify::{AuditReport, read_files, verify};
 
@@ -229,6 +231,20 @@ impl AuditLog {
         let (sender, receiver) = oneshot::channel();
         self.messages.send(Message::Head(sender)).await.ok()?;
         receiver.await.ok().flatten()
+    }
+
+    /// Returns up to `limit` matching lines that precede `before`. The scan is bounded, so a page
+    /// can be short or empty although older lines match. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if the files cannot be read.
+    pub fn read_page(
+        &self,
+        before: AuditCursor,
+        limit: usize,
+        matches: impl Fn(&Line) -> bool,
+    ) -> io::Result<AuditPage> {
+        tail::read(&self.shared.dir, before, limit, matches)
     }
 
     /// Checks that the log still contains `head`, a line that this node previously published as its

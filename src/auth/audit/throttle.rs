@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::model::access::AccessKeyId;
+use crate::model::access::{AccessKeyId, UserId};
 use crate::model::hlc::WallTime;
 use crate::model::ids::Tenant;
 use crate::model::limits;
@@ -25,6 +25,8 @@ pub enum Client {
     Claiming(AccessKeyId, Option<Tenant>),
     /// An authenticated client. Logins made from `auth.key` have no access key.
     Authenticated(Option<AccessKeyId>, Option<Tenant>),
+    /// An authenticated user of an identity provider.
+    User(UserId, Option<Tenant>),
 }
 
 /// Rate limiting key for audit events. Events with the same client, request category and response
@@ -67,7 +69,7 @@ impl Throttle {
                 Group::Anonymous
             }
             Client::Claiming(_, tenant) => Group::Claiming(*tenant),
-            Client::Authenticated(_, tenant) => Group::Authenticated(*tenant),
+            Client::Authenticated(_, tenant) | Client::User(_, tenant) => Group::Authenticated(*tenant),
         };
         let sources = self.groups.entry(group).or_default();
         let in_group: u32 = sources.values().sum();

@@ -397,6 +397,14 @@ impl Client {
         let request = Request::get(query.apply(path));
         self.send_json(request, "list the conflicts").await
     }
+
+    /// Writes the losing version of a conflict again.
+    pub(crate) async fn restore_conflict(&self, id: &str) -> Result<(), ClientError> {
+        let path = RequestPath::new("/v1/cluster/conflicts/restore").query("id", id);
+        let operation = || "restore the losing version".to_owned();
+        self.send(Request::new(Method::POST, path), &operation).await?;
+        Ok(())
+    }
 }
 
 fn key_path(id: &str, action: &str) -> Result<RequestPath, ClientError> {

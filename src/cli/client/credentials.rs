@@ -7,14 +7,17 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
+use crate::api::v1::auth::Tokens;
 use crate::auth::{AuthKey, AuthKeyError};
-use crate::cli::client::ClientError;
 use crate::cli::client::options::{BearerKey, RequestOptions};
+use crate::cli::client::{ClientError, sso};
 use crate::cli::endpoints::BaseUrl;
+use crate::cli::error::note;
+use crate::cli::text;
 use crate::ports::error_chain;
 use crate::transport::certificates::{Overwrite, write_atomic};
 use crate::transport::https::ClientTls;
@@ -26,11 +29,52 @@ pub(crate) const KEY_VARIABLE: &str = "ATOLL_KEY";
 /// user already has admin access.
 const AUTH_KEY_VARIABLE: &str = "ATOLL_AUTH_KEY";
 
+/// Delay before a failed refresh is retried, so that an outage does not slow down every command.
+const REFRESH_RETRY_SECONDS: u64 = 15;
+
+/// The credentials that `atoll login` saves.
+#[derive(Clone)]
+pub(crate) struct Login {
+    pub(crate) key: BearerKey,
+    /// Time of the next refresh in seconds since the Unix epoch, and the refresh token.
+    refresh: Option<(u64, String)>,
+}
+
+impl From<BearerKey> for Login {
+    fn from(key: BearerKey) -> Self {
+        Self { key, refresh: None }
+    }
+}
+
+impl Login {
+    /// Validates the tokens from a node, which must not be able to add lines to the login file.
+    pub(crate) fn from_tokens(tokens: Tokens) -> Result<Self, ClientError> {
+        let malformed = || ClientError::Setup("the node returned a malformed token".to_owned());
+        let due = epoch_seconds().saturating_add(tokens.refresh_in);
+        let token = tokens
+            .refresh_token
+            .filter(|token| !token.contains(char::is_whitespace));
+        Ok(Self {
+            key: BearerKey::parse(&tokens.access_token).ok_or_else(malformed)?,
+            refresh: token.map(|token| (due, token)),
+        })
+    }
+
+    /// Returns the refresh token if it is time to use it.
+    fn due_token(&self) -> Option<String> {
+        let (due, token) = self.refresh.as_ref()?;
+        (*due <= epoch_seconds()).then(|| token.clone())
+    }
+}
+
+fn epoch_seconds() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
 /// A login saved for one endpoint.
-#[derive(Debug, Clone, PartialEq, Eq)]
 struct SavedLogin {
     url: String,
-    key: BearerKey,
+    login: Login,
     /// File name of the saved CA certificate, which is stored next to the login file.
     ca: Option<String>,
 }
@@ -104,9 +148,17 @@ pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Opti
             || ClientError::Setup(format!("{KEY_VARIABLE} is not a valid key: set it to ID.SECRET"));
         return BearerKey::parse(&key).ok_or_else(invalid).map(Some);
     }
+    for url in urls {
+        if saved_login(url)?.is_some_and(|saved| saved.login.due_token().is_some())
+            && let Some(file) = login_file()
+            && let Err(error) = refresh(&file, url, options)
+        {
+            note(&format!("warning: cannot update {}: {error}", file.display()));
+        }
+    }
     let saved = urls
         .iter()
-        .map(|url| Ok(saved_login(url)?.map(|login| login.key)));
+        .map(|url| Ok(saved_login(url)?.map(|saved| saved.login.key)));
     let mut saved = saved.collect::<Result<Vec<_>, ClientError>>()?;
     saved.dedup();
     if saved.len() > 1 {
@@ -118,6 +170,49 @@ pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Opti
         return Ok(Some(key));
     }
     auth_key_file(options).map(|path| log_in(&path)).transpose()
+}
+
+/// Renews the single sign-on login of `url`, and of the endpoints that share the login. A failure
+/// keeps the current session, which may still be valid.
+fn refresh(file: &Path, url: &BaseUrl, options: &RequestOptions) -> io::Result<()> {
+    let _lock = lock(file)?;
+    let (mut logins, endpoint) = (read(file)?, url.to_string());
+    let old = logins.iter().find(|saved| saved.url == endpoint);
+    let Some((token, old_key)) = old.and_then(|old| Some((old.login.due_token()?, old.login.key.clone())))
+    else {
+        return Ok(());
+    };
+    let result = sso::refresh(url, options, token).and_then(Login::from_tokens);
+    if let Err(error @ ClientError::Rejected { .. }) = &result {
+        note(&format!(
+            "warning: the login was not renewed: {}",
+            text::escape(&error.to_string())
+        ));
+    }
+    for saved in logins.iter_mut().filter(|saved| saved.login.key == old_key) {
+        match &result {
+            Ok(renewed) => saved.login = renewed.clone(),
+            Err(ClientError::Rejected { problem, .. }) if matches!(problem.status, 401 | 403) => {
+                saved.login.refresh = None;
+            }
+            // Another endpoint may be reachable.
+            Err(error) if saved.url != endpoint && !matches!(error, ClientError::Rejected { .. }) => {}
+            Err(_) => {
+                if let Some((due, _)) = &mut saved.login.refresh {
+                    *due = epoch_seconds() + REFRESH_RETRY_SECONDS;
+                }
+            }
+        }
+    }
+    write(file, &logins)
+}
+
+/// Serializes updates of the login file. Providers revoke a session whose refresh token is used
+/// twice.
+fn lock(file: &Path) -> io::Result<fs::File> {
+    let lock = fs::File::create(file.with_extension("lock"))?;
+    lock.lock()?;
+    Ok(lock)
 }
 
 /// Returns the path of `auth.key` given by `--auth-key`. Falls back to `ATOLL_AUTH_KEY` if that
@@ -145,22 +240,29 @@ pub(crate) fn log_in(path: &Path) -> Result<BearerKey, ClientError> {
 pub(crate) fn save_login_to(
     file: &Path,
     nodes: &[(BaseUrl, Option<PathBuf>)],
-    key: &BearerKey,
+    login: &Login,
 ) -> io::Result<()> {
     if let Some(dir) = file.parent() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }
+    let _lock = lock(file)?;
     let mut logins = read(file)?;
     for (node, ca) in nodes {
-        let (url, key) = (node.to_string(), key.clone());
+        let (url, login) = (node.to_string(), login.clone());
         let ca = ca.as_deref().filter(|_| node.is_https());
         let ca = ca.map(|ca| save_ca(file, ca)).transpose()?;
         logins.retain(|login| login.url != url);
-        logins.push(SavedLogin { url, key, ca });
+        logins.push(SavedLogin { url, login, ca });
     }
-    let lines = logins.iter().map(|SavedLogin { url, key, ca }| match ca {
-        Some(ca) => format!("{url} {} {ca}\n", key.0),
-        None => format!("{url} {}\n", key.0),
+    write(file, &logins)
+}
+
+fn write(file: &Path, logins: &[SavedLogin]) -> io::Result<()> {
+    let lines = logins.iter().map(|SavedLogin { url, login, ca }| {
+        let mut fields = vec![url.clone(), login.key.0.clone()];
+        fields.extend(ca.clone());
+        fields.extend(login.refresh.iter().map(|(due, token)| format!("{due}:{token}")));
+        fields.join(" ") + "\n"
     });
     write_atomic(file, &lines.collect::<String>(), 0o600, Overwrite::Replace)
 }
@@ -186,7 +288,7 @@ pub(crate) fn login_file() -> Option<PathBuf> {
     Some(config?.join("atoll").join("keys"))
 }
 
-/// Reads the login file, which has one line `URL KEY [CA]` per endpoint.
+/// Reads the login file, which has one line `URL KEY [CA] [DUE:REFRESH_TOKEN]` per endpoint.
 fn read(file: &Path) -> io::Result<Vec<SavedLogin>> {
     let text = match fs::read_to_string(file) {
         // Treat a missing file as empty. The file also appears missing if HOME belongs to another
@@ -195,11 +297,15 @@ fn read(file: &Path) -> io::Result<Vec<SavedLogin>> {
         read => read?,
     };
     let logins = text.lines().filter_map(|line| {
-        let mut fields = line.split(' ');
+        let mut fields = line.split(' ').peekable();
+        let (url, key) = (fields.next()?.to_owned(), BearerKey::parse(fields.next()?)?);
+        let ca = fields.next_if(|field| !field.contains(':')).map(str::to_owned);
+        let refresh = fields.next().and_then(|field| field.split_once(':'));
+        let refresh = refresh.and_then(|(due, token)| Some((due.parse().ok()?, token.to_owned())));
         Some(SavedLogin {
-            url: fields.next()?.to_owned(),
-            key: BearerKey::parse(fields.next()?)?,
-            ca: fields.next().map(str::to_owned),
+            url,
+            login: Login { key, refresh },
+            ca,
         })
     });
     Ok(logins.collect())
@@ -216,12 +322,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("atoll").join("keys");
         let [one, other] = ["a:1", "b:1"].map(|url| (url.parse::<BaseUrl>().unwrap(), None));
-        let key = |text| BearerKey::parse(text).unwrap();
+        let key = |text| Login {
+            key: BearerKey::parse(text).unwrap(),
+            refresh: Some((7, "token".to_owned())),
+        };
         save_login_to(&file, &[one.clone(), other], &key("id.first")).unwrap();
         save_login_to(&file, &[one], &key("id.second")).unwrap();
+        assert_eq!(read(&file).unwrap()[0].login.due_token().unwrap(), "token");
         let saved = read(&file).unwrap().into_iter();
         let saved: Vec<_> = saved
-            .map(|login| (login.url, login.key.authorization()))
+            .map(|saved| (saved.url, saved.login.key.authorization()))
             .collect();
         let expected = [
             ("http://b:1", "Bearer id.first"),

@@ -4,11 +4,13 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use clap::Args;
 use clap::builder::OsStringValueParser;
-use clap::{Args, ValueEnum};
 
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::model::limits::REQUEST_TIMEOUT_MS_MAX;
+
+pub(crate) use atoll_client::Consistency;
 
 /// Consistency, timeout, authentication and TLS options for requests.
 #[derive(Debug, Clone, Args)]
@@ -60,28 +62,6 @@ impl RequestOptions {
     /// unset.
     pub(crate) fn ca_file(&self) -> Option<&Path> {
         self.ca.as_deref().filter(|path| !path.is_empty()).map(Path::new)
-    }
-}
-
-/// The consistency levels of the HTTP API.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-#[value(rename_all = "snake_case")]
-pub(crate) enum Consistency {
-    /// This node's applied state, which may be stale
-    Eventual,
-    /// A majority of the region's nodes
-    LocalQuorum,
-    /// A majority of all regions
-    GlobalQuorum,
-    /// The namespace's home region
-    Strong,
-}
-
-impl Consistency {
-    /// Returns the name used in HTTP headers.
-    pub(crate) fn as_str(self) -> &'static str {
-        self.into()
     }
 }
 

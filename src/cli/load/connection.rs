@@ -102,15 +102,15 @@ impl Connection {
     async fn put(&self, record: &Record) -> Result<(), ClientError> {
         let args = &self.shared.args;
         let name = RecordName {
-            namespace: &args.namespace,
-            key: &record.key,
+            namespace: args.namespace.as_str(),
+            key: record.key.as_str(),
         };
         let options = PutOptions {
             content_type: Some(args.content_type.as_deref().unwrap_or(record.content_type)),
             ttl_seconds: args.ttl_seconds,
             context: None,
         };
-        let client = self.nodes.client(self.node_index, name);
+        let client = self.nodes.client(self.node_index, (&args.namespace, &record.key));
         let written = match record.is_batch {
             true => client.idempotent_batch(name, record.value.clone()).await,
             false => client.register_put(name, record.value.clone(), &options).await,
@@ -120,7 +120,7 @@ impl Connection {
             .ok()
             .and_then(|receipt| receipt.leader.as_deref());
         // A failed write clears the partition's cached leader. A later response sets it again.
-        self.nodes.update_leader(name, leader);
+        self.nodes.update_leader((&args.namespace, &record.key), leader);
         written.map(drop)
     }
 }

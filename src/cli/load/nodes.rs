@@ -6,9 +6,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::cli::client::types::RecordName;
 use crate::cli::client::{Client, ClientError};
-use crate::model::ids::PartitionCount;
+use crate::model::ids::{Key, Namespace, PartitionCount};
 use crate::model::placement::partition_of;
 
 /// Sentinel in the leader cache. The partition's leader is either unknown or not one of the target
@@ -63,14 +62,14 @@ impl Nodes {
 
     /// Returns the client for the record's leader, or the client at index `default_index` if the
     /// leader is unknown.
-    pub(crate) fn client(&self, default_index: usize, record: RecordName<'_>) -> &Client {
+    pub(crate) fn client(&self, default_index: usize, record: (&Namespace, &Key)) -> &Client {
         let leader = self.leaders.as_ref().and_then(|leaders| leaders.get(record));
         &self.clients[leader.unwrap_or(default_index)]
     }
 
     /// Caches the leader that a response reported for the record's partition. `None` clears the
     /// entry.
-    pub(crate) fn update_leader(&self, record: RecordName<'_>, leader: Option<&str>) {
+    pub(crate) fn update_leader(&self, record: (&Namespace, &Key), leader: Option<&str>) {
         if let Some(leaders) = &self.leaders {
             let index = leader.and_then(|leader| leaders.names.iter().position(|name| name == leader));
             leaders
@@ -102,12 +101,12 @@ impl Leaders {
         })
     }
 
-    fn slot(&self, record: RecordName<'_>) -> &AtomicUsize {
-        let partition = partition_of(record.namespace, record.key, self.partitions);
+    fn slot(&self, (namespace, key): (&Namespace, &Key)) -> &AtomicUsize {
+        let partition = partition_of(namespace, key, self.partitions);
         &self.leader_indexes[usize::from(partition.0)]
     }
 
-    fn get(&self, record: RecordName<'_>) -> Option<usize> {
+    fn get(&self, record: (&Namespace, &Key)) -> Option<usize> {
         let index = self.slot(record).load(Ordering::Relaxed);
         (index != UNKNOWN).then_some(index)
     }

@@ -117,6 +117,7 @@ impl ServeArgs {
             start_empty: self.start_empty,
             tracing: traces.options(),
             nodes_in_process: 1,
+            dev_cluster: None,
         };
         let identity = (self.region, self.node);
         let file = ConfigFile::new(config.clone(), identity, &options.certificates, Box::new(load));

@@ -24,7 +24,7 @@ use crate::storage::permissions;
 #[command(
     after_help = "Without --data, checks every object version in the region of --endpoint, and lists the versions whose data is on no node of any region. A version is reported as unknown instead of lost if a node is unreachable. Exits with 0 if all data exists and 1 otherwise.
 
-With --data, reads all data and checks that rows decode, digests match a full scan, the listing index matches the rows, logs have no gaps, and object chunks are intact. Exits with 0 if all checks pass and 1 otherwise. The node must be stopped.
+With --data, reads all data and checks that rows decode, digests match a full scan, the listing and search indexes match the rows, logs have no gaps, and object chunks are intact. Exits with 0 if all checks pass and 1 otherwise. The node must be stopped.
 
 Chunks that the node has yet to fetch or remove are reported, but count as errors only with --strict. Objects with missing or corrupt chunks are listed by bucket, key and version.
 

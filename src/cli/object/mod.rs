@@ -3,6 +3,7 @@
 
 mod checksum;
 mod directory;
+mod find;
 mod get;
 #[cfg(test)]
 mod object_test;
@@ -45,9 +46,16 @@ pub(crate) struct S3Args {
 }
 
 impl S3Args {
-    /// Creates an S3 client that uses the same access key as the other commands.
+    /// Creates an S3 client that uses the same credentials as the other commands.
     pub(crate) async fn client(&self, connection: &ConnectionArgs) -> Result<S3Client, CliError> {
         let node = connection.nodes().swap_remove(0);
+        let key = key_for(std::slice::from_ref(&node), &connection.options)?;
+        if key
+            .as_ref()
+            .is_some_and(|key| AccessKeyId::parse(key.parts().0).is_none())
+        {
+            return Ok(S3Client::through_gateway(connection.client()?));
+        }
         let endpoint = match &self.endpoint {
             Some(endpoint) => endpoint.clone(),
             None => {
@@ -64,15 +72,6 @@ impl S3Args {
                 })?
             }
         };
-        let key = key_for(std::slice::from_ref(&node), &connection.options)?;
-        if key
-            .as_ref()
-            .is_some_and(|key| AccessKeyId::parse(key.parts().0).is_none())
-        {
-            let message = "S3 requires an access key and does not accept logins from auth.key: create one \
-                 with `atoll key create NAME --role admin` and set ATOLL_KEY";
-            return Err(CliError::Usage(message.to_owned()));
-        }
         let key = key.unwrap_or_else(BearerKey::anonymous);
         // Logins are saved for the node's HTTP endpoint, but apply to its S3 endpoint as well.
         let mut options = connection.options.clone();
@@ -104,6 +103,15 @@ pub(crate) struct ObjectArgs {
 /// Subcommands of `object`.
 #[derive(Debug, Subcommand)]
 enum ObjectCommand {
+    #[command(flatten)]
+    S3(S3Command),
+    /// Search a bucket by tags, metadata, content type, size or modification time
+    Find(find::FindArgs),
+}
+
+// The subcommands that use the S3 API.
+#[derive(Debug, Subcommand)]
+enum S3Command {
     /// Upload a file, a directory or stdin
     Put(put::PutArgs),
     /// Download objects to a file, a directory or stdout
@@ -144,12 +152,16 @@ enum ObjectCommand {
 
 /// Runs `object`.
 pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Outcome, CliError> {
+    let command = match args.command {
+        ObjectCommand::Find(args) => return Box::pin(find::run(args, context)).await,
+        ObjectCommand::S3(command) => command,
+    };
     let s3 = &args.s3.client(&context.connection).await?;
-    match args.command {
-        ObjectCommand::Put(args) => Box::pin(put::run(args, s3, context)).await,
-        ObjectCommand::Get(args) => Box::pin(get::run(args, s3, context)).await,
-        ObjectCommand::List { place, recursive } => list(&place, recursive, s3, context).await,
-        ObjectCommand::Stat { object } => {
+    match command {
+        S3Command::Put(args) => Box::pin(put::run(args, s3, context)).await,
+        S3Command::Get(args) => Box::pin(get::run(args, s3, context)).await,
+        S3Command::List { place, recursive } => list(&place, recursive, s3, context).await,
+        S3Command::Stat { object } => {
             let object = require_key(&object)?;
             let Some(head) = s3.head(object).await? else {
                 return Ok(report_not_found(object));
@@ -162,7 +174,7 @@ pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Outco
             context.show(&metadata, &lines.collect::<Vec<_>>().join("\n"))?;
             Ok(Outcome::Success)
         }
-        ObjectCommand::Rm { object, recursive } => {
+        S3Command::Rm { object, recursive } => {
             if !recursive {
                 s3.delete(require_key(&object)?).await?;
                 return Ok(Outcome::Success);
@@ -171,7 +183,7 @@ pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Outco
             let deleting = for_each_object(&prefix, s3, context, async |object| s3.delete(object).await);
             Box::pin(deleting).await
         }
-        ObjectCommand::Cp { from, to, recursive } => {
+        S3Command::Cp { from, to, recursive } => {
             if !recursive {
                 let from = require_key(&from)?;
                 s3.copy(from, &copy_destination(to, from)).await?;

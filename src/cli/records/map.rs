@@ -112,7 +112,7 @@ pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<Ou
         MapCommand::Set(args) => set(args, context).await,
         MapCommand::Get { record, field } => {
             let client = context.connection.client()?;
-            let value = client.read_record("get a field of", Maps, record.name(), Some(&field));
+            let value = client.read_record("get a field of", Maps, record.name(), Some(field.as_str()));
             let value: Option<Box<RawValue>> = value.await?;
             let Some(value) = value else {
                 let (key, field) = (text::escape(record.key.as_str()), text::escape(field.as_str()));

@@ -119,7 +119,7 @@ pub(crate) async fn run(command: SetCommand, context: &mut Context) -> Result<Ou
         SetCommand::Contains { record, member } => {
             let client = context.connection.client()?;
             let action = "check for a member of";
-            let found = client.read_record::<IgnoredAny>(action, Sets, record.name(), Some(&member));
+            let found = client.read_record::<IgnoredAny>(action, Sets, record.name(), Some(member.as_str()));
             let found = found.await?.is_some();
             context.output.line(if found { "true" } else { "false" })?;
             Ok(Outcome::from(found))

@@ -8,8 +8,8 @@ use hyper::header::{HOST, HeaderMap, HeaderValue};
 
 use super::keys::{Distribution, Keys, below};
 use super::request::{Pool, Request};
+use crate::auth::sigv4::{UNSIGNED, sign};
 use crate::cli::client::options::{BearerKey, Consistency};
-use crate::cli::client::s3::signature::{UNSIGNED, sign};
 use crate::model::ids::Namespace;
 use crate::ports::entropy::{Entropy as _, SeededEntropy};
 

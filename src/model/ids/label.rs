@@ -127,6 +127,11 @@ label_type!(
     "sink"
 );
 label_type!(
+    /// Name of an identity provider in the configuration.
+    ProviderName,
+    "provider"
+);
+label_type!(
     /// Name of a durable consumer of a change feed, unique within its namespace.
     ConsumerName,
     "consumer"

@@ -85,6 +85,9 @@ pub const SESSION_POLICY_BYTES_MAX: usize = 2048;
 /// Maximum size of an STS request body. Fits a fully percent-encoded session policy and a few
 /// names. The S3 library enforces the same limit.
 pub const STS_BODY_BYTES_MAX: usize = 8192;
+/// Maximum size of a request body that contains a token from an identity provider. A token that
+/// lists several hundred groups takes about 20 KB.
+pub const TOKEN_BODY_BYTES_MAX: usize = 32 * 1024;
 
 /// Maximum size of one audit log file. A node reads a whole file at startup, which takes about 100
 /// ms.

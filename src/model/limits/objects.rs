@@ -23,6 +23,14 @@ pub const OBJECT_TEXT_BYTES_MAX: usize = 32 * 1024;
 pub const OBJECT_CHECKSUMS_BYTES_MAX: usize = 128 * 1024;
 /// Maximum number of entries in a listing of objects, versions, uploads or parts, as in S3.
 pub const OBJECT_LISTING_MAX: usize = 1000;
+/// Maximum number of conditions in a search. Fits all ten tags of an object, its type, and ranges
+/// of sizes and times.
+pub const SEARCH_CONDITIONS_MAX: usize = 16;
+/// Size of the results at which a page of a search ends. Fits 1000 objects with ten typical tags.
+pub const SEARCH_PAGE_BYTES: usize = 1024 * 1024;
+/// Maximum total size of an object's postings in the search index. Each posting repeats the object
+/// key, so a long key with many metadata fields could otherwise take a megabyte.
+pub const SEARCH_POSTINGS_BYTES_MAX: usize = 8 * 1024;
 /// Minimum length of a bucket name, as in S3. The maximum is
 /// [`NAMESPACE_BYTES_MAX`](super::NAMESPACE_BYTES_MAX).
 pub const BUCKET_BYTES_MIN: usize = 3;

@@ -95,7 +95,9 @@ impl Acl {
     fn allows(&self, principal: Principal, required: AclRight, ignores_public: bool) -> bool {
         let matches_principal = |grantee: &Grantee| match grantee {
             Grantee::Everybody => !ignores_public,
-            Grantee::KeyHolders => !ignores_public && matches!(principal, Principal::Key(_)),
+            Grantee::KeyHolders => {
+                !ignores_public && matches!(principal, Principal::Key(_) | Principal::User(_))
+            }
             Grantee::BucketOwner => false,
             Grantee::Key(id) => principal == Principal::Key(*id),
         };

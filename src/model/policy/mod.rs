@@ -186,10 +186,12 @@ impl Requester<'_> {
         policy.evaluate(&input) == Decision::Allow
     }
 
-    /// Returns whether the requester has no access key, or belongs to a tenant that does not own
+    /// Returns whether the requester is anonymous, or belongs to a tenant that does not own
     /// the bucket.
     fn is_outside_tenant(&self, request: &AccessRequest<'_>) -> bool {
-        let (Resource::Namespace(bucket), Principal::Key(_)) = (request.resource, self.principal) else {
+        let (Resource::Namespace(bucket), Principal::Key(_) | Principal::User(_)) =
+            (request.resource, self.principal)
+        else {
             return true;
         };
         let tenant = self.grant.and_then(|grant| grant.tenant);
@@ -239,10 +241,7 @@ impl Requester<'_> {
     fn policy_input(&self, request: &AccessRequest<'_>, policy_tenant: Option<&str>) -> PolicyInput<'_> {
         PolicyInput {
             principal: self.principal,
-            username: match self.principal {
-                Principal::Key(id) => Some(id.to_string()),
-                Principal::Store | Principal::Anonymous | Principal::Operator => None,
-            },
+            username: self.principal.username(),
             tenant: self.grant.and_then(|grant| grant.tenant),
             permission: request.permission,
             resource: request.arn_for(policy_tenant),

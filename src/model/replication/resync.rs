@@ -156,6 +156,13 @@ impl ResyncProgress {
         }
     }
 
+    /// Returns the number of completed partitions and the total number in the current resync.
+    #[must_use]
+    pub fn counts(&self) -> Option<(u64, u64)> {
+        let completed = self.current?.completed;
+        Some((completed, completed + self.missing as u64))
+    }
+
     /// Returns a status message for operators, or `None` if no resync is in progress.
     #[must_use]
     pub fn describe(&self, now: Tick) -> Option<String> {

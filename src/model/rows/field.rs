@@ -328,7 +328,7 @@ mod tests {
     fn bytes(value: LostValue) -> Bytes {
         match value {
             LostValue::Bytes(bytes) => bytes,
-            LostValue::Object(value) => panic!("expected a field value, got {value:?}"),
+            value => panic!("expected a field value, got {value:?}"),
         }
     }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::change::ConflictPolicy;
+use crate::model::change::{ConflictPolicy, Content};
 use crate::model::object::ObjectValue;
 use crate::model::record::Version;
 use crate::model::rows::Row;
@@ -23,8 +23,9 @@ pub struct LosingVersion {
 /// The value of a losing version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LostValue {
-    /// Payload of a register or map field.
+    /// Payload of a map field.
     Bytes(Bytes),
+    Register(Content),
     /// Value of an object or upload row. Its chunks are retained for a limited time.
     Object(ObjectValue),
 }

@@ -114,7 +114,7 @@ impl RegisterRow {
                 (Some(_), true) => LossReason::ConcurrentDelete,
                 (Some(_), false) => LossReason::ConcurrentWrite,
             },
-            value: version.content.map(|content| content.payload.into()),
+            value: version.content.map(LostValue::Register),
         })
         .collect()
     }
@@ -249,7 +249,7 @@ impl RowRules for RegisterRow {
     }
 
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {
-        let payload = |version: &RegisterVersion| Some(version.content.as_ref()?.payload.clone().into());
+        let payload = |version: &RegisterVersion| version.content.clone().map(LostValue::Register);
         let versions = self.versions.iter();
         versions
             .map(|version| (version.version(), payload(version)))

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::relay::Relay;
 use crate::api::s3::state::S3Api;
 use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
+use crate::api::v1::auth::throttle::SignInThrottle;
 use crate::api::{ApiService, DOCUMENT, NativeApi, RenderMetrics, RequestObserver, region_header};
 use crate::catalog::key_usage::RateLimiter;
 use crate::config::ClusterConfig;
@@ -29,6 +31,10 @@ pub(crate) fn build(
         write_timeout: config.http.request_timeout,
         body_timeout: Duration::from_millis(limits::BODY_READ_MS_MAX),
         node_urls: config.http_urls(),
+        zones: config
+            .nodes()
+            .filter_map(|(_, node)| Some((node.id.to_string(), node.zone.as_ref()?.to_string())))
+            .collect(),
         s3_url: config.s3_url(&node.identity.node),
         s3_domain: config.objects.domain.clone(),
         s3_global_names: config.objects.global_names,
@@ -39,11 +45,13 @@ pub(crate) fn build(
         access: Arc::clone(&node.access),
         authorizer: Arc::clone(&node.authorizer),
         rate_limiter: Arc::new(rate_limiter(node)),
+        sign_ins: SignInThrottle::default(),
         audit: node.audit.clone(),
         clock: Arc::clone(&node.clock),
         entropy: Arc::clone(&node.entropy),
     });
     let data = DataApi {
+        relay: Relay::new(Arc::clone(&coordinator.relay_router)),
         identity: node.identity,
         settings: Arc::clone(&settings),
         clock: Arc::clone(&node.clock),
@@ -73,6 +81,8 @@ pub(crate) fn build(
         departure_survey: Arc::clone(&coordinator.departure_survey),
         inspector: Arc::clone(&coordinator.inspector),
         missing_objects: MissingObjects(objects.clone()),
+        objects: objects.clone(),
+        security: Arc::clone(&security),
         region_admin: Arc::clone(&coordinator.region_admin),
         erasures,
         backups: Arc::clone(&consumers.backups),

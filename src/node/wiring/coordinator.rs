@@ -34,6 +34,7 @@ use crate::coordinator::reader::Reader;
 use crate::coordinator::region_admin::RegionAdmin;
 use crate::coordinator::region_log::RegionLog;
 use crate::coordinator::regions::Regions;
+use crate::coordinator::relay::RelayRouter;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::replication_admin::ReplicationAdmin;
 use crate::coordinator::sessions::Sessions;
@@ -42,8 +43,11 @@ use crate::coordinator::settings_store::SettingsStore;
 use crate::coordinator::staleness::Staleness;
 use crate::coordinator::usage::UsageRefresher;
 use crate::coordinator::writer::Writer;
+use crate::health::status::RequestTotalsFn;
 use crate::node::wiring::handles::Handles;
 use crate::partition::PartitionHandle;
+use crate::peers::PeerConnections;
+use crate::peers::request_handler::RequestHandlerSlot;
 use crate::ports::link::CredentialsFn;
 use crate::region::RaftHandles;
 use crate::replication::shipper::Shippers;
@@ -72,6 +76,8 @@ pub(crate) struct CoordinatorParts {
     pub(crate) max_staleness: Duration,
     pub(crate) max_clock_drift: Duration,
     pub(crate) credentials: CredentialsFn,
+    pub(crate) request_totals: RequestTotalsFn,
+    pub(crate) local_peers: PeerConnections,
     pub(crate) configuration: Arc<dyn Configuration>,
 }
 
@@ -81,6 +87,8 @@ pub(crate) struct Coordinator {
     pub(crate) executor: Arc<Executor>,
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) regions: Arc<Regions>,
+    pub(crate) relay_router: Arc<RelayRouter>,
+    pub(crate) relay_handler: Arc<RequestHandlerSlot>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) global_quorum: Arc<GlobalQuorum>,
@@ -111,6 +119,7 @@ pub(crate) struct Coordinator {
 pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let (handles, shippers, raft) = (parts.handles, parts.shippers, parts.raft);
     let (credentials, configuration) = (parts.credentials, parts.configuration);
+    let (request_totals, local_peers) = (parts.request_totals, parts.local_peers);
     let (max_staleness, region_table) = (parts.max_staleness, parts.region_table);
     let router = raft.as_ref().map(|raft| Arc::clone(&raft.router));
     let read_index = raft.as_ref().map(|raft| Arc::clone(&raft.reads));
@@ -169,7 +178,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor);
     let dropped_data = component!(DroppedData:
         node.{database, local_replica, peers, groups, partitions, namespaces, quotas}, handles, admitter, executor);
-    let inspector = component!(Inspector: node.{identity, status}, credentials, executor);
+    let inspector = component!(Inspector: node.{identity, status}, credentials, request_totals, executor);
     let node_admin = component!(NodeAdmin: node.{identity, local_replica, peers}, raft, configuration);
     let membership = component!(Membership:
         node.{identity, clock, peers, nodes, groups},
@@ -189,9 +198,12 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let max_clock_drift = parts.max_clock_drift;
     let region_log = component!(RegionLog:
         node.{identity, clock, database, peers, groups, partitions}, replicas, router, max_clock_drift);
+    let relay_router = component!(RelayRouter: node.{identity, clock, peers, nodes, groups}, local_peers);
+    let relay_handler = Arc::<RequestHandlerSlot>::default();
     let peer_handler = component!(PeerHandler:
         node.{identity, access, authorizer, violations},
-        admitter, agreement, confirmations, departure_survey, executor, inspector, local_chunks, region_log);
+        admitter, agreement, confirmations, departure_survey, executor, inspector, local_chunks, region_log,
+        relay_handler);
 
     let weak_handler = Arc::downgrade(&peer_handler);
     node.peer_handler.set(weak_handler);
@@ -220,6 +232,8 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         handovers,
         usage_refresher,
         dropped_data,
+        relay_router,
+        relay_handler,
         _peer_handler: peer_handler,
     }
 }

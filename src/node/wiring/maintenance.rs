@@ -9,7 +9,7 @@ use crate::config::{ClusterConfig, StorageOptions};
 use crate::maintenance::holds::Holds;
 use crate::maintenance::watch::{self, LagObserver};
 use crate::maintenance::{
-    Comparer, ConflictLogTrimmer, Purger, ReplicaFinder, Retention, Scrubber, Verifier,
+    Comparer, ConflictLogTrimmer, Purger, ReplicaFinder, Retention, Scrubber, SearchIndexer, Verifier,
 };
 use crate::node::wiring::handles::Handles;
 use crate::node::wiring::replication::row_fetcher;
@@ -72,6 +72,15 @@ pub(crate) fn start_purge(
         max_clock_drift: cluster.clock.max_clock_drift,
     };
     purger.start(cluster.storage.purge_interval, supervisor);
+}
+
+pub(crate) fn search_indexer(node: &Handles, handles: &Arc<[PartitionHandle]>) -> SearchIndexer {
+    SearchIndexer {
+        namespaces: Arc::clone(&node.namespaces),
+        groups: Arc::clone(&node.groups),
+        partitions: Arc::clone(&node.partitions),
+        handles: Arc::clone(handles),
+    }
 }
 
 pub(crate) fn start_health_watch(node: &Handles, lag: Arc<dyn LagObserver>, supervisor: &Supervisor) {

@@ -18,7 +18,8 @@ use crate::model::raft::RaftIndex;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::metadata::{read_checkpoint, set_synced};
 use crate::storage::partition::references::{decode_if_has_chunks, update_references};
-use crate::storage::partition::rows::{Pages, ReadError, read_value};
+use crate::storage::partition::rows::{Pages, ReadError, StoredRows, read_value};
+use crate::storage::partition::search_index::SearchIndex;
 use crate::storage::partition::snapshot_stream::{family_of, range_of};
 use crate::storage::partition::staged::{SnapshotError, remove_staged};
 use crate::wire::keys::conflict_log::ConflictLogKey;
@@ -26,6 +27,7 @@ use crate::wire::keys::names::NameKey;
 use crate::wire::keys::purge;
 use crate::wire::keys::raft::{self, RaftEntryKey};
 use crate::wire::keys::row::RowKey;
+use crate::wire::keys::search;
 use crate::wire::keys::staging::Staged;
 use crate::wire::raft::{
     StoredDrop, StoredLogId, StoredVote, decode_drop, decode_entry, decode_log_id, decode_vote, encode_drop,
@@ -42,6 +44,8 @@ use crate::wire::snapshot::Section;
 #[derive(Debug)]
 pub(super) struct Removal {
     partition: PartitionId,
+    /// The key at which the deletion of the search indexes continues, unless it has finished.
+    search_from: Option<Vec<u8>>,
     rows: Pages,
     conflict_log: Pages,
     is_done: bool,
@@ -51,6 +55,7 @@ impl Removal {
     pub(super) fn new(partition: PartitionId) -> Self {
         Self {
             partition,
+            search_from: Some(Vec::new()),
             rows: Pages::new(RowKey::partition_range(partition)),
             conflict_log: Pages::new(ConflictLogKey::full_range()),
             is_done: false,
@@ -60,6 +65,19 @@ impl Removal {
     /// Returns the next step, or `None` when the removal is complete. Blocks on disk I/O.
     pub(super) fn step(&mut self, store: &dyn Store) -> Result<Option<WriteSet>, SnapshotError> {
         let mut set = WriteSet::new();
+        if let Some(from) = &self.search_from {
+            let rows = StoredRows {
+                store,
+                partition: self.partition,
+            };
+            for (bucket, _) in SearchIndex(&rows).read_states()?.iter() {
+                set.delete(Family::Search, &search::state_key(self.partition, bucket));
+            }
+            self.search_from = SearchIndex(&rows).remove(&mut set, None, from)?;
+            if !set.is_empty() {
+                return Ok(Some(set));
+            }
+        }
         while let Some(rows) = self.rows.next_from_store(store, Family::Rows)? {
             let mut last = None;
             for (bytes, row) in rows {

@@ -32,6 +32,7 @@ use crate::storage::partition::outcomes::Outcomes;
 use crate::storage::partition::purge_index::PurgeBatch;
 use crate::storage::partition::row_writer::{Repairs, RowWriter};
 use crate::storage::partition::rows::{ReadError, StoredRows};
+use crate::storage::partition::search_index::SearchIndex;
 use crate::storage::partition::staged::put_step;
 use crate::wire::access_key;
 use crate::wire::keys::conflict_log::ConflictLogKey;
@@ -100,6 +101,8 @@ pub struct EntryBuilder<'a> {
     /// Whether a commit was replayed from the log.
     has_replayed: bool,
     repairs: Repairs,
+    /// Changes to this node's search indexes, which do not count as changes to the partition.
+    index_writes: WriteSet,
 }
 
 /// A row ID, the current row and its replacement.
@@ -122,6 +125,7 @@ impl<'a> EntryBuilder<'a> {
             read_bytes: Vec::new(),
             has_replayed: false,
             repairs: Repairs::default(),
+            index_writes: WriteSet::new(),
         }
     }
 
@@ -457,6 +461,18 @@ impl<'a> EntryBuilder<'a> {
         Ok(())
     }
 
+    /// Performs one step of building or removing a bucket's search index on this node. The entry
+    /// must contain nothing else.
+    pub fn advance_search_index(
+        &mut self,
+        bucket: &Namespace,
+        is_enabled: bool,
+        now: WallTime,
+    ) -> Result<(), EntryError> {
+        let (writes, indexes) = (&mut self.index_writes, &mut self.state.search_indexes);
+        Ok(SearchIndex(self.rows).advance(writes, indexes, (bucket, is_enabled), now)?)
+    }
+
     /// Returns the current row and its replacement, or `None` if the row has changed since the
     /// repair was planned.
     fn replacement(
@@ -488,13 +504,16 @@ impl<'a> EntryBuilder<'a> {
     ///
     /// `digest` is updated before the write set is written, so the caller must reload the digest if
     /// the write fails. `usage` is the namespace usage before this entry.
+    ///
+    /// # Errors
+    /// Fails if a search index cannot be read. `digest` is then unchanged.
     pub fn finish(
         mut self,
         digest: &mut Digest,
         hasher: &RowHasher,
         now: WallTime,
         usage: &NamespaceUsage,
-    ) -> BuiltEntry {
+    ) -> Result<BuiltEntry, EntryError> {
         let partition = self.rows.partition;
         (self.entry.at, self.entry.digest) = (now, digest.root().short());
         if !self.entry.repairs.is_empty() {
@@ -502,6 +521,8 @@ impl<'a> EntryBuilder<'a> {
         }
         let workspace = std::mem::replace(&mut self.workspace, Workspace::new(self.rows));
         let overlay = workspace.into_overlay();
+        let indexes = &self.state.search_indexes;
+        SearchIndex(self.rows).update(&mut self.index_writes, indexes, &overlay, &self.repairs.rows)?;
         let resolved = overlay.conflict_outcomes();
         let mut rows = RowWriter::new(partition, &mut self.writes, &mut self.state.tombstones);
         let (system_records, chunks) = rows.put_rows(&overlay.rows, &self.repairs, digest, hasher);
@@ -525,6 +546,7 @@ impl<'a> EntryBuilder<'a> {
         if has_changed && !mutation::is_on(Mutation::ForgetVector) {
             put_state(&mut self.writes, &self.state, &self.stored_lineage);
         }
+        self.writes.append(self.index_writes);
         if let Some(step) = &self.entry.resync_step {
             put_step(&mut self.writes, partition, step);
         }
@@ -538,7 +560,7 @@ impl<'a> EntryBuilder<'a> {
         if !commits.is_empty() && commits.iter().all(|encoded| encoded.commit.is_purge()) {
             self.writes.mark_essential();
         }
-        BuiltEntry {
+        Ok(BuiltEntry {
             entry: self.entry,
             writes: self.writes,
             state: self.state,
@@ -547,7 +569,7 @@ impl<'a> EntryBuilder<'a> {
             system_records,
             resolved,
             chunks,
-        }
+        })
     }
 }
 

@@ -69,7 +69,9 @@ impl Node {
         };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
         populate(&mut builder);
-        let built = builder.finish(&mut self.digest, &RowHasher::default(), now, &self.usage);
+        let built = builder
+            .finish(&mut self.digest, &RowHasher::default(), now, &self.usage)
+            .unwrap();
         let writes = std::slice::from_ref(&built.writes);
         self.store.write(writes, Durability::Synced).unwrap();
         self.state = built.state.clone();

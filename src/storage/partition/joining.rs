@@ -28,6 +28,7 @@ use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::entry::{EntryBuilder, EntryError};
 use crate::storage::partition::metadata::{put_state, read_digest, read_state, read_usage, set_synced};
 use crate::storage::partition::rows::{Pages, ReadError, StoredRows, read_value};
+use crate::storage::partition::search_index::SearchIndex;
 use crate::storage::partition::snapshot_stream::{
     PartitionPlacement, SnapshotInconsistency, SnapshotValidator,
 };
@@ -207,6 +208,7 @@ pub(super) fn finish_join(store: &dyn Store, partition: PartitionId) -> Result<(
 fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> Result<(), SnapshotError> {
     let (hasher, rows) = (RowHasher::default(), StoredRows { store, partition });
     let mut state = read_state(store, partition)?;
+    state.search_indexes = SearchIndex(&rows).read_states()?;
     let mut digest = read_digest(store, partition)?;
     let mut usage = read_usage(store, partition)?;
     let mut pairs = RowPairs::open(store, partition)?;
@@ -238,7 +240,7 @@ fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> 
             bytes += key.len() + length(&stored) + length(&remote);
             builder.join(id, decode(stored)?, decode(remote)?, &vectors)?;
         }
-        let mut joined = builder.finish(&mut digest, &hasher, join.at, &usage);
+        let mut joined = builder.finish(&mut digest, &hasher, join.at, &usage)?;
         if is_end {
             joined.state.join(&source);
             finish(&mut joined.writes, &joined.state, join);

@@ -23,7 +23,7 @@ const NOW: WallTime = WallTime::from_millis(5_000);
 /// Returns the keys that must be identical in regions that have applied the same changes.
 fn convergent_keys(store: &dyn Store) -> Keys {
     let is_common = |family: Family, key: &[u8]| match family {
-        Family::Rows | Family::Names | Family::References => true,
+        Family::Rows | Family::Names | Family::References | Family::Search => true,
         Family::Meta => matches!(
             key[0],
             meta::DIGEST_TAG | meta::EXPIRATION_TAG | meta::TOMBSTONE_TAG
@@ -74,6 +74,8 @@ fn regions(shared: &[Write], source_writes: &[Write], target_writes: &[Write]) -
     let (mut us, mut eu, mut ap) = (writer(&source, "us"), writer(&target, "eu"), writer(&both, "ap"));
     let mut commits = us.write(shared);
     eu.apply(&commits);
+    eu.build_search_indexes();
+    ap.build_search_indexes();
     commits.extend(us.write(source_writes));
     commits.extend(eu.write(target_writes));
     ap.apply(&commits);

@@ -17,6 +17,7 @@ use crate::storage::partition::entry::{EntryBuilder, EntryError};
 use crate::storage::partition::joining::finish_join;
 use crate::storage::partition::metadata::{read_digest, read_state, read_usage};
 use crate::storage::partition::rows::{ReadError, StoredRows, scan};
+use crate::storage::partition::search_index::SearchIndex;
 use crate::storage::partition::snapshot_install::finish_install;
 use crate::storage::partition::staged::SnapshotError;
 use crate::wire::keys::log::LogKey;
@@ -67,6 +68,7 @@ pub fn load(
     finish_install(store, partition)?;
     finish_join(store, partition)?;
     loaded.state = read_state(store, partition)?;
+    loaded.state.search_indexes = SearchIndex(&StoredRows { store, partition }).read_states()?;
     loaded.digest = read_digest(store, partition)?;
     loaded.usage = read_usage(store, partition)?;
     while replay_batch(&mut loaded, store, hasher, now)? {}
@@ -101,7 +103,7 @@ fn replay_batch(
         let commit = EncodedCommit::try_from(bytes).map_err(ReadError::from)?;
         builder.replay(&commit)?;
     }
-    let replayed = builder.finish(&mut loaded.digest, hasher, now, &loaded.usage);
+    let replayed = builder.finish(&mut loaded.digest, hasher, now, &loaded.usage)?;
     store.write(&[replayed.writes], Durability::Deferred)?;
     loaded.state = replayed.state;
     loaded.usage.extend(replayed.usage);

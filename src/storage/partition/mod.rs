@@ -11,12 +11,14 @@ mod load;
 mod log;
 mod log_tail;
 mod metadata;
+mod object_reader;
 mod outcomes;
 mod purge_index;
 mod references;
 mod row_writer;
 mod rows;
 mod scrub;
+mod search_index;
 mod snapshot_install;
 mod snapshot_receiver;
 #[cfg(test)]
@@ -41,10 +43,12 @@ pub use metadata::{
     is_synced, read_applied, read_checkpoint, read_digest, read_position, read_state, set_all_synced,
     set_synced,
 };
+pub use object_reader::ObjectReader;
 pub use outcomes::{expired_outcomes, outcome_bytes};
 pub use purge_index::{PurgeBatch, PurgeEntries, PurgeScan};
 pub use rows::{ReadError, StoredRows, read_value, scan};
 pub use scrub::{Scrub, counters_in, rows_changed};
+pub use search_index::SearchIndex;
 pub use snapshot_install::{finish_install, finish_installs};
 pub use snapshot_receiver::SnapshotReceiver;
 pub use snapshot_source::{SentChunk, SnapshotSource, SourceError};

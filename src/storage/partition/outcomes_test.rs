@@ -46,12 +46,14 @@ impl Partition {
         };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
         populate(&mut builder);
-        let built = builder.finish(
-            &mut Digest::default(),
-            &RowHasher::default(),
-            now,
-            &Default::default(),
-        );
+        let built = builder
+            .finish(
+                &mut Digest::default(),
+                &RowHasher::default(),
+                now,
+                &Default::default(),
+            )
+            .unwrap();
         let mutations = built.writes.iter().count();
         self.store.write(&[built.writes], Durability::Synced).unwrap();
         self.state = built.state;

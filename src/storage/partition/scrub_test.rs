@@ -58,7 +58,9 @@ fn build_repair(store: &dyn Store, repairs: Vec<Repair>) -> BuiltEntry {
     let mut builder = EntryBuilder::new(loaded.state, &rows);
     builder.repair(repairs).unwrap();
     let before = loaded.digest.clone();
-    let built = builder.finish(&mut loaded.digest, &hasher, NOW, &loaded.usage);
+    let built = builder
+        .finish(&mut loaded.digest, &hasher, NOW, &loaded.usage)
+        .unwrap();
     assert_eq!(loaded.digest, before, "a repair must not change the digest");
     assert!(built.usage.is_empty(), "a repair must not change usage");
     built

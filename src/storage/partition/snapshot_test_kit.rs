@@ -185,14 +185,16 @@ impl Writer {
         }
     }
 
-    fn entry(&mut self, work: impl FnOnce(&mut EntryBuilder<'_>, WallTime)) -> Vec<EncodedCommit> {
+    pub(super) fn entry(&mut self, work: impl FnOnce(&mut EntryBuilder<'_>, WallTime)) -> Vec<EncodedCommit> {
         self.now += 1_000;
         let now = WallTime::from_micros(self.now);
         let (store, partition) = (self.store.as_ref(), self.partition);
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
         work(&mut builder, now);
-        let built = builder.finish(&mut self.digest, &RowHasher::default(), now, &self.usage);
+        let built = builder
+            .finish(&mut self.digest, &RowHasher::default(), now, &self.usage)
+            .unwrap();
         self.store.write(&[built.writes], Durability::Synced).unwrap();
         self.state = built.state;
         self.usage.extend(built.usage);
@@ -206,6 +208,17 @@ impl Writer {
             .map(|write| transaction(self.partition, write))
             .collect();
         self.entry(|builder, now| builder.add_writes(replica, hlc, now, &transactions).unwrap())
+    }
+
+    /// Builds the search indexes of both namespaces, which must be small.
+    pub(super) fn build_search_indexes(&mut self) {
+        for bucket in ["shop", "shops"] {
+            self.entry(|builder, now| {
+                builder
+                    .advance_search_index(&bucket.parse().unwrap(), true, now)
+                    .unwrap();
+            });
+        }
     }
 
     pub(super) fn apply(&mut self, commits: &[EncodedCommit]) {
@@ -348,6 +361,8 @@ fn belongs_to_partition(family: Family, key: &[u8]) -> bool {
         Family::Staging => key[..2] == prefix && key[2] == 3,
         // Chunks belong to the node rather than to a partition.
         Family::Chunks => false,
+        // Each node builds its own search indexes.
+        Family::Search => false,
         Family::References => {
             let referrer = ReferenceKey::decode(key).unwrap().referrer;
             matches!(referrer, Referrer::Row(row) if row.partition == PARTITION)

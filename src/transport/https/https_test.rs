@@ -29,7 +29,7 @@ async fn accept(listener: &TcpListener, test: &TestCertificate) -> std::io::Resu
 async fn connect(test: &TestCertificate) -> (TlsStream, TlsStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let (client, server) = tokio::join!(test.client_tls().connect(stream), accept(&listener, test));
+    let (client, server) = tokio::join!(test.connect(stream), accept(&listener, test));
     (client.unwrap().into(), server.unwrap())
 }
 

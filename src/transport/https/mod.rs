@@ -3,9 +3,7 @@
 //! The HTTPS certificate is managed in [`super::certificates`] and is independent of the
 //! certificates used between nodes.
 
-mod client;
-
-pub use client::{ClientTls, ConnectError, HttpClient, TrustError, http_client};
+pub use atoll_client::node::{ClientTls, ConnectError, HttpClient, TrustError, http_client};
 
 #[cfg(test)]
 mod https_test;

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use tempfile::TempDir;
+use tokio::net::TcpStream;
+use tokio_rustls::{Connect, TlsConnector};
 
 use super::ClientTls;
 use crate::transport::certificates::{CertificateDir, HttpsCertificate, Overwrite, Validity, create_ca};
@@ -35,6 +37,11 @@ impl TestCertificate {
     pub(crate) fn server_certificate(&self) -> Arc<HttpsCertificate> {
         let (certificate, key) = self.dir.https();
         HttpsCertificate::load(certificate, key).unwrap()
+    }
+
+    /// Performs the client's TLS handshake on `stream`.
+    pub(crate) fn connect(&self, stream: TcpStream) -> Connect<TcpStream> {
+        TlsConnector::from(self.client_tls().into_config()).connect("127.0.0.1".try_into().unwrap(), stream)
     }
 
     /// Returns a client configuration that trusts the certificate's CA.

@@ -11,6 +11,7 @@ pub mod purge;
 pub mod raft;
 pub mod references;
 pub mod row;
+pub mod search;
 pub mod staging;
 pub mod usage;
 

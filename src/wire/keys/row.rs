@@ -2,7 +2,7 @@
 //! contiguous range. A record's rows sort bytewise by sub-key.
 
 use crate::model::ids::{Key, Namespace, PartitionId, SubKey};
-use crate::model::record::{RecordId, RowId};
+use crate::model::record::{RecordId, RecordType, RowId};
 use crate::model::rows::Collection;
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::{KeyReader, end_of_prefix, push_namespace};
@@ -99,6 +99,14 @@ impl RowKey {
         KeyRange::from_prefix(prefix)
     }
 
+    /// Returns the range of a bucket's object rows in a partition.
+    #[must_use]
+    pub fn objects_range(partition: PartitionId, bucket: &Namespace) -> KeyRange {
+        let mut prefix = Self::namespace_range(partition, bucket).from;
+        prefix.push(RecordType::Object.tag());
+        KeyRange::from_prefix(prefix)
+    }
+
     /// Returns the key range of a record's set members or map fields, without its drop marker. If
     /// `after` is given, the range starts just past that member or field.
     #[must_use]
@@ -130,7 +138,6 @@ impl RowKey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::record::RecordType;
     use proptest::prelude::*;
 
     fn row(namespace: &str, record_type: RecordType, key: &str, sub_key: Option<&str>) -> RowId {

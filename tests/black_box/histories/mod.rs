@@ -232,6 +232,7 @@ fn parse_conflict(entry: &Value) -> Option<ConflictLogEntry> {
         LossReason::Overruled,
     ];
     Some(ConflictLogEntry {
+        content_type: None,
         record: RecordId::new(namespace, record_type, Key::new(&text(&entry["key"])).unwrap()),
         field: entry["field"].as_str().map(|field| SubKey::new(field).unwrap()),
         winner: text(&entry["winner"]).parse().unwrap(),

@@ -162,6 +162,7 @@ pub(super) fn stored() -> Vec<Seed> {
         lineage: Lineage::default(),
         tombstones: atoll::model::rows::TombstoneTally { count: 1, bytes: 70 },
         unlogged: Unlogged::default(),
+        search_indexes: Default::default(),
     };
     seeds.extend(valid("partition-state", [values::encode_partition_state(&state)]));
     let success = |tag: Option<&str>| IdempotencyRecord {
@@ -208,6 +209,7 @@ pub(super) fn stored() -> Vec<Seed> {
     };
     seeds.extend(rejected("entry", [encode_entry(&without_changes)]));
     let lost = |record_type: RecordType, reason| ConflictLogEntry {
+        content_type: (record_type == RecordType::Register).then(|| "text/plain".to_owned()),
         record: samples::record(record_type),
         field: samples::row_id(record_type).sub_key,
         winner: samples::version(),

@@ -30,6 +30,7 @@ use atoll::model::results::{
     PartitionDigest, QueryResult, UploadPartView, UploadView,
 };
 use atoll::model::rows::ObjectSummary;
+use atoll::model::search::{Attribute, Comparison, Condition, Search, SearchPage};
 use atoll::model::session::{Consistency, SessionToken};
 use atoll::model::trace::{SpanId, TraceContext, TraceId};
 use atoll::model::usage::Usage;
@@ -155,6 +156,7 @@ fn queries() -> Vec<Query> {
         Query::Configuration("shop".parse().unwrap()),
         Query::Namespaces(Some("shop".parse().unwrap())),
         Query::Conflicts {
+            is_newest_first: false,
             namespace: Some(Namespace::for_tenant("acme".parse().unwrap())),
             from: Bytes::from_static(b"from"),
             limit: 100,
@@ -183,6 +185,17 @@ fn queries() -> Vec<Query> {
             prefix: "a".to_owned(),
             delimiter: "/".to_owned(),
             after: Some(position()),
+            limit: 100,
+        })),
+        Query::Objects(ObjectQuery::Search(Search {
+            bucket: "shop".parse().unwrap(),
+            conditions: vec![Condition {
+                attribute: Attribute::Tag("env".to_owned()),
+                comparison: Comparison::AtLeast,
+                operand: vec![7],
+            }],
+            prefix: "a".to_owned(),
+            after: None,
             limit: 100,
         })),
     ]
@@ -305,6 +318,7 @@ fn query_results() -> Vec<QueryResult> {
             next: Some(7),
         }),
         QueryResult::Objects(objects()),
+        QueryResult::Search(SearchPage::default()),
     ]
 }
 
@@ -446,6 +460,7 @@ pub(super) fn all() -> Vec<Seed> {
         PeerRequest::Departure(DepartureRequest::Obstacle("eu".parse().unwrap())),
         PeerRequest::Departure(DepartureRequest::Chunks(Some(chunk))),
         PeerRequest::Departure(DepartureRequest::Unshipped(PartitionId(3), None)),
+        PeerRequest::Relay(Bytes::from_static(b"sealed")),
     ]
     .map(|request| request.encode().to_vec());
     let principals = [Principal::Anonymous, Principal::Operator].map(|principal| Request {

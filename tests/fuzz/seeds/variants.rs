@@ -117,6 +117,7 @@ fn messages() -> Vec<Seed> {
 
 fn stored() -> Vec<Seed> {
     let lost = |reason| ConflictLogEntry {
+        content_type: None,
         record: samples::record(RecordType::Register),
         field: None,
         winner: samples::version(),

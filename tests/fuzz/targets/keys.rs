@@ -14,7 +14,7 @@ use atoll::wire::keys::references::ReferenceKey;
 use atoll::wire::keys::row::RowKey;
 use atoll::wire::keys::staging::ChunkKey;
 use atoll::wire::keys::usage::UsageKey;
-use atoll::wire::keys::{end_of_prefix, meta};
+use atoll::wire::keys::{end_of_prefix, meta, search};
 
 use super::Verdict;
 
@@ -23,6 +23,12 @@ use super::Verdict;
 pub(super) fn key(input: &[u8]) -> Verdict {
     let end = end_of_prefix(input);
     assert!(end.is_empty() || end.as_slice() > input);
+    // These decoders return only a part of the key, so they cannot round-trip.
+    let _ = (
+        search::decode_document_key(input),
+        search::decode_posting_key(input),
+        search::decode_state(input, &[1]),
+    );
     let accepted = [
         round_trips(input, RowKey::decode(input), |key| {
             RowKey::encode(key.partition, &key.row)

@@ -1,11 +1,26 @@
-//! Endpoint that returns the last audit log line of every node.
+//! Endpoints that return this node's audit log and the last audit log line of every node.
+
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::timeout;
 use utoipa::ToSchema;
 
-use crate::api::problem::HttpResult;
-use crate::api::responses;
+use crate::admission::pools::Queue;
+use crate::api::endpoints::Endpoint;
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::{HttpResult, Problem};
 use crate::api::state::ClusterApi;
+use crate::api::{responses, routes};
+use crate::auth::audit::{AuditCursor, Line};
+use crate::model::errors::RegionError;
+use crate::ports::blocking::BlockingWork;
+
+/// Default number of entries in a page, which fills a few screens.
+const ENTRIES_DEFAULT: usize = 100;
+/// Maximum number of entries in a page, about 400 KB.
+const ENTRIES_MAX: usize = 1000;
 
 /// The heads of all nodes' audit logs.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -18,4 +33,64 @@ pub(crate) struct AuditHeads {
 pub(super) async fn heads(api: &ClusterApi) -> HttpResult {
     let heads = api.audit_heads.list().await?;
     Ok(responses::json(&AuditHeads { heads }))
+}
+
+/// A page of one node's audit log.
+#[derive(Debug, Default, Serialize, ToSchema)]
+pub(crate) struct AuditEntries {
+    /// Whether this node has an audit log.
+    enabled: bool,
+    /// Entries, newest first, without the fields `previous` and `proof`.
+    entries: Vec<Value>,
+    /// Opaque cursor to pass as `before` for older entries. Null on the last page.
+    next: Option<String>,
+}
+
+pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (query, tenant) = (http.query, http.caller.grant.tenant);
+    let limit = query.limit(ENTRIES_DEFAULT, ENTRIES_MAX)?;
+    let before = query
+        .key_text("before")?
+        .map_or(Some(AuditCursor::END), AuditCursor::parse);
+    let before = before.ok_or_else(|| {
+        Problem::invalid("before: invalid cursor; pass the `next` value from the previous page")
+    })?;
+    let hides_reads = query.text("reads").is_some() && !query.flag("reads")?;
+    let hidden: BTreeSet<_> = routes::all()
+        .filter(|endpoint| hides_reads && !endpoint.verb.writes())
+        .map(Endpoint::action)
+        .collect();
+    let Some(log) = api.security.audit.clone() else {
+        return Ok(responses::json(&AuditEntries::default()));
+    };
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    let permit = timeout(api.settings.write_timeout, admission.acquire(Queue::Scans)).await;
+    let permit = permit.map_err(|_| Queue::Scans.exhausted())?;
+    let reading = BlockingWork::Threads.run(move || {
+        // The scan continues if the client disconnects.
+        let _permit = permit;
+        log.read_page(before, limit, |line| {
+            let is_denied = matches!(line.outcome.as_str(), "401" | "403");
+            (tenant.is_none() || line.call.tenant == tenant)
+                && (is_denied || !hidden.contains(&line.call.action))
+        })
+    });
+    let page = reading.await.map_err(RegionError::from)?;
+    let (lines, next) =
+        page.map_err(|error| RegionError::Unreadable(format!("cannot read the audit log: {error}")))?;
+    let response = responses::json(&AuditEntries {
+        enabled: true,
+        entries: lines.iter().map(to_entry).collect(),
+        next: next.map(|cursor| cursor.to_string()),
+    });
+    responses::counted(response, &admission).await
+}
+
+/// Omits the hash of the previous line, which may belong to another tenant.
+fn to_entry(line: &Line) -> Value {
+    let mut entry = json!(line);
+    if let Some(fields) = entry.as_object_mut() {
+        fields.remove("previous");
+    }
+    entry
 }

@@ -12,7 +12,7 @@ use crate::api::test_client::{REGIONS, TestServer};
 use crate::api::v1::cluster::status::Status;
 use crate::coordinator::configuration::FixedConfiguration;
 use crate::health::overview::{Leaderless, NodeReachability, RegionNodeStatus};
-use crate::health::status::StatusView;
+use crate::health::status::{RequestTotals, ResyncStatus, StatusView};
 use crate::model::change::{ConflictPolicy, Content};
 use crate::model::health::RegionState;
 use crate::model::ids::PartitionId;
@@ -34,6 +34,9 @@ fn status_serializes_all_fields() {
         reasons: Vec::new(),
         partitions: 1,
         log_bytes: 7,
+        disk: None,
+        resync: Some(ResyncStatus { done: 1, total: 4 }),
+        requests: RequestTotals::default(),
         missing_chunks: 2,
         missing_bytes: 2048,
         purge: crate::topology::partition_table::PurgeBacklog::default(),
@@ -80,6 +83,11 @@ fn status_serializes_all_fields() {
             "cluster": "test", "region": "us-east", "incarnation": 1, "node": "us-east-1", "version": "0.1.0",
             "state": "healthy", "state_for_ms": 5, "reasons": [], "partitions": 1, "log_bytes": 7,
             "missing_chunks": 2, "missing_bytes": 2048,
+            "disk": null, "resync": {"done": 1, "total": 4}, "requests": {"count": 0, "errors": 0, "seconds": 0.0},
+            "problems": [{
+                "summary": "node us-east-2 is unreachable",
+                "remedy": "Restart the node. If it is lost, remove it with `atoll node remove`.",
+            }],
             "purge": { "waiting_rows": 0, "waiting_bytes": 0, "blocked_by": [] },
             "certificate_expires": "9999-12-31T23:59:59.000Z", "certificate_error": null,
             "authorities": [{"authority": "0123456789abcdef", "expires": "1970-01-01T00:00:00.000Z", "issued_local_certificate": true, "connections": 4}],
@@ -205,7 +213,7 @@ async fn single_node_region_rejects_membership_changes() {
         "settled": 2,
         "nodes": [{
             "node": "us-east-1", "state": "active", "incarnation": incarnation, "reached": true,
-            "copies": 2, "votes": 2, "leads": 2,
+            "copies": 2, "votes": 2, "leads": 2, "zone": null,
         }],
         "groups": [],
     });

@@ -12,13 +12,15 @@ use crate::api::state::ClusterApi;
 use crate::model::access::Grant;
 use crate::model::ids::Namespace;
 use crate::model::limits;
+use crate::model::record::RecordType;
 use crate::model::results::ConflictView;
 use crate::ports::clock::format_wall_time;
+use crate::wire::values::decode_lost_object;
 
 /// A page of the conflict log.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Conflicts {
-    /// Conflicts, oldest first.
+    /// Conflicts in the requested order.
     conflicts: Vec<Conflict>,
     /// Opaque cursor to pass as `after` for the next page. Null on the last page.
     next: Option<String>,
@@ -27,6 +29,8 @@ pub(crate) struct Conflicts {
 /// A version that lost conflict resolution.
 #[derive(Debug, Serialize, ToSchema)]
 struct Conflict {
+    /// Identifies the entry within this region.
+    id: String,
     /// The record's namespace.
     namespace: String,
     /// `register`, `map` or `object`.
@@ -48,13 +52,21 @@ struct Conflict {
     reason: &'static str,
     /// The losing value or, for an object, a reference to its data. Null if a delete lost.
     value_base64: Option<String>,
+    /// Content type of the losing value or object, if it has one.
+    content_type: Option<String>,
+    /// Size of the losing value or object in bytes. Null if a delete, object tags or an ACL lost.
+    size: Option<u64>,
 }
 
 impl Conflict {
     /// Converts a conflict to its API representation, with the namespace name relative to the
     /// admin's tenant. Returns `None` if the admin may not see the namespace.
     fn from_view(view: ConflictView, admin: &Grant) -> Option<Self> {
+        let (content_type, size) = describe_value(&view).unzip();
         Some(Self {
+            id: view.id,
+            content_type: content_type.flatten(),
+            size,
             namespace: admin.name_of(&view.record.namespace)?.to_owned(),
             r#type: view.record.record_type.name(),
             key: view.record.key.to_string(),
@@ -65,6 +77,21 @@ impl Conflict {
             reason: view.reason.name(),
             value_base64: view.value.map(|value| STANDARD.encode(value)),
         })
+    }
+}
+
+/// Returns the content type and size of a losing value.
+fn describe_value(view: &ConflictView) -> Option<(Option<String>, u64)> {
+    let value = view.value.as_ref()?;
+    match view.record.record_type {
+        RecordType::Object | RecordType::Upload => {
+            let object = decode_lost_object(value).ok()?;
+            let version = object.version().filter(|version| !version.is_delete_marker)?;
+            let header = version.headers.iter().find(|(name, _)| name == "content-type");
+            Some((header.map(|(_, value)| value.clone()), version.size))
+        }
+        RecordType::Map => Some((Some("application/json".to_owned()), value.len() as u64)),
+        _ => Some((view.content_type.clone(), value.len() as u64)),
     }
 }
 
@@ -81,11 +108,20 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
     };
     let namespace =
         namespace.map_err(|error| Problem::invalid(format!("invalid query parameter: {error}")))?;
+    let is_newest_first = match param("order") {
+        None | Some("oldest") => false,
+        Some("newest") => true,
+        Some(order) => {
+            return Err(Problem::invalid(format!(
+                "the query parameter \"order\" is {order:?}: use oldest or newest"
+            )));
+        }
+    };
     let limit = query.limit(limits::CONFLICTS_DEFAULT, limits::CONFLICTS_MAX)?;
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let page = api
         .inspector
-        .conflicts(namespace, param("after"), limit, &admission)
+        .conflicts(namespace, param("after"), is_newest_first, limit, &admission)
         .await?;
     let conflicts = page.conflicts.into_iter();
     let response = responses::json(&Conflicts {

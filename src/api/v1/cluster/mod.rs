@@ -6,6 +6,7 @@
 pub(crate) mod audit;
 pub(crate) mod backups;
 pub(crate) mod configuration;
+mod conflict_restore;
 mod conflicts;
 pub(crate) mod consumers;
 pub(crate) mod departures;
@@ -20,17 +21,20 @@ mod remote_region;
 pub(crate) mod scrub;
 pub(crate) mod sinks;
 mod status;
+mod tenants;
 pub(crate) mod unshipped;
 pub(crate) mod workers;
 
 #[cfg(test)]
 mod cluster_test;
+#[cfg(test)]
+mod conflict_restore_test;
 
-use crate::api::endpoints::Parameter::{Number, Text};
+use crate::api::endpoints::Parameter::{Choice, Number, Text};
 use crate::api::endpoints::Verb::{Get, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
+use crate::api::problem::{HttpResult, PROBLEM_MEDIA_TYPE};
 use crate::api::state::ClusterApi;
 use crate::api::{path, responses};
 use crate::model::consensus::NodeChange;
@@ -307,11 +311,38 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     .responses(200, "The audit log heads", json::<audit::AuditHeads>()),
     Endpoint::new(
         Get,
+        "/v1/cluster/audit/entries",
+        "Lists this node's audit log, newest first. Tenant admins see only the requests of their \
+         tenant. A page can be empty even if more pages follow.",
+        Handler::Admins("audit.list", |api, http| Box::pin(audit::entries(api, http))),
+    )
+    .query(&[
+        Text(
+            "before",
+            "Pagination cursor: the `next` value of the previous page from the same node",
+        ),
+        Number(
+            "limit",
+            "Maximum number of results. Defaults to 100 and is capped at 1000",
+        ),
+        Text(
+            "reads",
+            "If `false`, omits the reads of this API unless they were denied",
+        ),
+    ])
+    .responses(200, "A page of the audit log", json::<audit::AuditEntries>()),
+    Endpoint::new(
+        Get,
         "/v1/cluster/conflicts",
-        "Lists this region's conflict log, oldest first.",
+        "Lists this region's conflict log.",
         Handler::Admins("conflict.list", |api, http| Box::pin(conflicts::get(api, http))),
     )
     .query(&[
+        Choice(
+            "order",
+            "The entries to list first. Defaults to `oldest`",
+            &["oldest", "newest"],
+        ),
         Text(
             "namespace",
             "Filters by namespace. `acme/` selects all namespaces of the tenant `acme`. \
@@ -328,6 +359,34 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         ),
     ])
     .responses(200, "A page of the conflict log", json::<conflicts::Conflicts>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/conflicts/restore",
+        "Writes a losing version again, so that it replaces the current version in all regions.",
+        Handler::Admins("conflict.restore", |api, http| {
+            Box::pin(conflict_restore::restore(api, http))
+        }),
+    )
+    .query(&[Text("id", "The ID of an entry in this region's conflict log")])
+    .responses(204, "The version was written", Content::Empty)
+    .responses(
+        404,
+        "`not_found`: this region has no such entry",
+        Content::Other(PROBLEM_MEDIA_TYPE),
+    )
+    .responses(
+        409,
+        "`conflict`: the version cannot be restored",
+        Content::Other(PROBLEM_MEDIA_TYPE),
+    ),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/tenants",
+        "Lists the tenants that have data, settings, a valid access key or a sign-on rule. Tenant \
+         admins see only their tenant.",
+        Handler::Admins("tenant.list", |api, http| Box::pin(tenants::list(api, http))),
+    )
+    .responses(200, "The tenants", json::<tenants::Tenants>()),
     Endpoint::new(
         Post,
         "/v1/cluster/erasures",

@@ -48,6 +48,8 @@ pub(crate) struct RegionGroup {
 pub(crate) struct RegionNode {
     /// Node name.
     pub(crate) node: String,
+    /// The failure domain from regions.toml, if any.
+    pub(crate) zone: Option<String>,
     /// `active`, `drained` (leads no partitions), `leaving` (being removed) or `not_added` (listed
     /// in regions.toml but not a member of the region).
     pub(crate) state: String,
@@ -93,6 +95,7 @@ impl From<RegionNodeView> for RegionNode {
     fn from(view: RegionNodeView) -> Self {
         Self {
             node: view.node.to_string(),
+            zone: None,
             state: view.state.name().to_owned(),
             incarnation: view.incarnation.map(|incarnation| incarnation.0),
             reached: view.is_reachable,
@@ -104,7 +107,11 @@ impl From<RegionNodeView> for RegionNode {
 }
 
 pub(super) async fn list(api: &ClusterApi) -> HttpResult {
-    Ok(responses::json(&Nodes::from(api.node_admin.nodes().await)))
+    let mut listed = Nodes::from(api.node_admin.nodes().await);
+    for node in &mut listed.nodes {
+        node.zone = api.settings.zones.get(&node.node).cloned();
+    }
+    Ok(responses::json(&listed))
 }
 
 pub(super) async fn remove(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {

@@ -9,9 +9,11 @@ use crate::api::responses;
 use crate::api::state::ClusterApi;
 use crate::api::v1::cluster::remote_region;
 use crate::health::overview::{self, RegionNodeStatus};
-use crate::health::status::StatusView;
+use crate::health::problems::{HealthProblem, problems};
+use crate::health::status::{RequestTotals, ResyncStatus, StatusView};
 use crate::ports::clock::format_time;
 use crate::ports::link::TrustedCa;
+use crate::ports::store::DiskSpace;
 use crate::topology::peer_view::PeerView;
 use crate::wire::requests::PeerRequest;
 
@@ -34,6 +36,13 @@ pub(crate) struct Status {
     state_for_ms: u64,
     /// Reasons why the state is not `healthy`.
     reasons: Vec<String>,
+    /// The reasons and other conditions that need attention, each with its remedy.
+    problems: Vec<HealthProblem>,
+    /// The node's data volume; null if it cannot be measured.
+    disk: Option<DiskSpace>,
+    /// Null unless the node is resyncing.
+    resync: Option<ResyncStatus>,
+    requests: RequestTotals,
     /// Number of partitions in the cluster.
     partitions: u16,
     /// Total size of the partition logs, in bytes.
@@ -147,6 +156,10 @@ struct Peer {
 impl From<StatusView> for Status {
     fn from(view: StatusView) -> Self {
         Self {
+            problems: problems(&view),
+            disk: view.disk,
+            resync: view.resync,
+            requests: view.requests,
             cluster: view.cluster.to_string(),
             region: view.region.to_string(),
             incarnation: view.incarnation,

@@ -104,9 +104,9 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
 /// The position of a named consumer.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct StoredCursor {
+struct StoredCursor {
     /// The cursor of the last checkpoint that the consumer has processed.
-    pub(crate) cursor: String,
+    cursor: String,
 }
 
 /// Parses an RFC 3339 time in UTC that is not later than `now`.

@@ -7,7 +7,7 @@
 mod batch;
 pub(crate) mod changes;
 mod counters;
-pub(super) mod data_headers;
+pub(in crate::api) mod data_headers;
 mod event_stream;
 mod flags;
 mod idempotency;
@@ -19,6 +19,8 @@ mod preconditions;
 mod registers;
 mod request;
 mod response;
+mod search;
+mod search_syntax;
 mod sets;
 pub(in crate::api) mod siblings;
 mod write_only;
@@ -62,7 +64,7 @@ pub(in crate::api) use operation_input::BuildOperation;
 pub(in crate::api) use response::{RenderRead, token_header};
 
 /// All data endpoints, with the most frequently used first.
-pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 8] = [
+pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 9] = [
     registers::ENDPOINTS,
     counters::ENDPOINTS,
     sets::ENDPOINTS,
@@ -71,6 +73,7 @@ pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 8] = [
     batch::ENDPOINTS,
     namespaces::ENDPOINTS,
     changes::ENDPOINTS,
+    search::ENDPOINTS,
 ];
 
 /// `Cache-Control` value for reads.

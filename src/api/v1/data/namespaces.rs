@@ -25,6 +25,7 @@ use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::v1::data::idempotency::request_idempotency;
 use crate::api::v1::data::response::token_header;
 use crate::catalog::authorizer::PolicyBudget;
+use crate::model::bucket::BucketChange;
 use crate::model::change::ConflictPolicy;
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
@@ -117,6 +118,9 @@ struct NamespaceSettings {
     /// Maximum number of requests in a burst. Omitted if unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     burst: Option<u32>,
+    /// Whether the bucket can be searched. Omitted if the namespace is not a bucket.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    search_index: Option<bool>,
     #[serde(flatten)]
     quota: QuotaUse,
 }
@@ -201,6 +205,11 @@ struct NamespaceSettingsChange {
     /// Maximum number of requests in a burst. Defaults to `rate`, and is ignored without it.
     #[schema(value_type = Option<u32>)]
     burst: Option<NonZeroU32>,
+    /// Enables or disables the search index of an existing bucket. The index is built or removed in
+    /// the background. Null disables the index.
+    #[schema(value_type = Option<bool>)]
+    #[serde(deserialize_with = "double_option")]
+    search_index: Option<Option<bool>>,
     /// Moves the home region even if the old one is lost. The new home region will not see `strong`
     /// writes that were acknowledged but not yet replicated. Also changes `conflict_policy` without
     /// waiting for unreachable regions.
@@ -216,6 +225,7 @@ impl NamespaceSettings {
         };
         Self {
             conflict_policy: conflict_policy.to_owned(),
+            search_index: configuration.search_index(),
             home_region: configuration.home_region.map(|region| region.to_string()),
             mode: configuration
                 .writes_at_home
@@ -274,7 +284,9 @@ impl TryFrom<NamespaceSettingsChange> for NamespaceChange {
             quota_records: change.quota_records,
             quota_bytes: change.quota_bytes,
             limit: change.rate.map(limit),
-            bucket: None,
+            bucket: change
+                .search_index
+                .map(|value| Box::new(BucketChange::search_index(value == Some(true)))),
             is_forced: change.force,
         })
     }

@@ -120,8 +120,8 @@ fn render_result(
     }
 }
 
-/// Formats an expiration time according to RFC 3339.
-fn time_text(time: WallTime) -> String {
+/// Formats a time according to RFC 3339.
+pub(super) fn time_text(time: WallTime) -> String {
     // The format ends with the year 9999, but another region can send any time.
     const MICROS_MAX: u64 = 253_402_300_799_000_000;
     let since_epoch = Duration::from_micros(time.as_micros().min(MICROS_MAX));

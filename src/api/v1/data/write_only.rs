@@ -7,7 +7,6 @@ use crate::api::problem::{Code, Problem};
 use crate::api::state::DataApi;
 use crate::catalog::authorizer::PolicyBudget;
 use crate::coordinator::response::Response;
-use crate::model::access::Principal;
 use crate::model::errors::{Committed, RegionError};
 use crate::model::idempotency::Fingerprint;
 use crate::model::limits;
@@ -134,12 +133,13 @@ fn removes(operation: &Operation) -> bool {
     }
 }
 
-/// Includes the caller's access key ID in the idempotency fingerprint. Otherwise, a caller could
+/// Includes the caller's key or user ID in the idempotency fingerprint. Otherwise, a caller could
 /// test a guess about another client's write by sending the same request and checking for a
 /// replayed response.
 fn bind_to_caller(transaction: &mut Transaction, http: &HttpRequest<'_>) {
-    if let (Some(idempotency), Principal::Key(id)) = (&mut transaction.idempotency, http.caller.principal) {
-        let id = id.to_string();
+    if let Some(idempotency) = &mut transaction.idempotency
+        && let Some(id) = http.caller.principal.username()
+    {
         idempotency.fingerprint = Fingerprint::from_parts(&[&idempotency.fingerprint.0, id.as_bytes()]);
     }
 }

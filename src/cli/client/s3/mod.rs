@@ -1,7 +1,6 @@
 //! A typed client for the subset of S3 that the CLI uses: buckets, objects and multipart
 //! [`uploads`].
 
-pub(crate) mod signature;
 mod uploads;
 mod xml;
 
@@ -20,6 +19,7 @@ use serde::de::DeserializeOwned;
 use super::{
     BufferedResponse, Client, ClientError, DescribeOperation, Problem, Request, RequestPath, retry_after,
 };
+use crate::auth::sigv4;
 use crate::cli::client::credentials;
 use crate::cli::client::options::{BearerKey, RequestOptions};
 use crate::cli::endpoints::BaseUrl;
@@ -92,7 +92,8 @@ pub(crate) struct ObjectOptions {
 #[derive(Debug, Clone)]
 pub(crate) struct S3Client {
     client: Client,
-    key: BearerKey,
+    /// The signing key, or `None` for requests through `/v1/s3`.
+    key: Option<BearerKey>,
 }
 
 impl S3Client {
@@ -101,7 +102,15 @@ impl S3Client {
             credentials::warn_if_plaintext(&base);
         }
         let client = Client::without_key(base, options, limits::OBJECT_TIMEOUT)?;
-        Ok(Self { client, key })
+        Ok(Self {
+            client,
+            key: Some(key),
+        })
+    }
+
+    /// Creates a client for `/v1/s3` on the HTTP port, for logins that cannot sign S3 requests.
+    pub(crate) fn through_gateway(client: Client) -> Self {
+        Self { client, key: None }
     }
 
     pub(crate) async fn buckets(&self) -> Result<Vec<Bucket>, ClientError> {
@@ -265,14 +274,18 @@ impl S3Client {
     ) -> Result<BufferedResponse, ClientError> {
         let base = &self.client.base;
         request.set_header(HOST, Some(&base.authority()))?;
-        let payload = match base.is_https() {
-            // TLS prevents tampering, and the checksum detects accidental corruption.
-            true => signature::UNSIGNED.to_owned(),
-            false => signature::hash(&request.body),
-        };
-        let (target, key) = (request.path.to_string(), self.key.parts());
-        let line = (request.method.as_str(), target.as_str());
-        signature::sign(line, &mut request.headers, key, &payload, SystemTime::now());
+        if let Some(key) = &self.key {
+            let payload = match base.is_https() {
+                // TLS prevents tampering, and the checksum detects accidental corruption.
+                true => sigv4::UNSIGNED.to_owned(),
+                false => sigv4::hash(&request.body),
+            };
+            let (target, key) = (request.path.to_string(), key.parts());
+            let line = (request.method.as_str(), target.as_str());
+            sigv4::sign(line, &mut request.headers, key, &payload, SystemTime::now());
+        } else {
+            request.path = request.path.under("/v1/s3");
+        }
         let seconds = (request.body.len() as u64 + size) / limits::OBJECT_BYTES_PER_SECOND_MIN;
         request.timeout = Some(limits::OBJECT_TIMEOUT + Duration::from_secs(seconds));
         let is_read = request.method == Method::GET;

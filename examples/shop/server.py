@@ -1,0 +1,132 @@
+"""Serves a storefront for each region. Starts the development cluster unless it is running."""
+
+import argparse
+import contextlib
+import json
+import signal
+import subprocess
+import sys
+import time
+import tomllib
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import httpx
+from atoll_client import AtollError
+from botocore.exceptions import BotoCoreError, ClientError
+
+from store import Store
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
+
+stores = {}
+admin = httpx.Client(timeout=10)
+
+
+def links(region):
+    status = admin.get(f"{stores[region].endpoint}/v1/cluster/status").raise_for_status().json()
+    return {peer["region"]: peer["link"] for peer in status["peers"]}
+
+
+def set_links(region, action):
+    """Pauses or resumes all replication to and from a region."""
+    for peer in stores.keys() - {region}:
+        for source, target in (region, peer), (peer, region):
+            admin.post(f"{stores[source].endpoint}/v1/cluster/links/{target}/{action}").raise_for_status()
+
+
+class Handler(BaseHTTPRequestHandler):
+    def route(self):
+        match self.command, *self.path.partition("?")[0].split("/")[1:]:
+            case "GET", "":
+                return self.send(200, (HERE / "index.html").read_bytes(), "text/html; charset=utf-8")
+            case "GET", "regions":
+                return self.send_json(200, {region: store.endpoint for region, store in stores.items()})
+            case "GET", region, "images", sku:
+                return self.send(200, stores[region].image(sku), "image/svg+xml")
+            case "GET", region, "shoppers", shopper:
+                return self.send_json(200, stores[region].view(shopper) | {"links": links(region)})
+            case "POST", region, "shoppers", shopper, "add", sku:
+                stores[region].add(shopper, sku)
+            case "POST", region, "shoppers", shopper, "remove", item:
+                stores[region].remove(shopper, item)
+            case "POST", region, "shoppers", shopper, "checkout", order_id:
+                stores[region].checkout(shopper, order_id, region)
+            case "POST", region, "links", "pause" | "resume" as action:
+                set_links(region, action)
+            case _:
+                raise KeyError(self.path)
+        self.send_json(200, {})
+
+    def do_GET(self):
+        try:
+            self.route()
+        except KeyError:
+            self.send_json(404, {"error": "Not found."})
+        except ValueError as error:
+            self.send_json(400, {"error": str(error)})
+        except (AtollError, httpx.HTTPError, BotoCoreError, ClientError) as error:
+            self.send_json(503, {"error": str(error)})
+
+    def do_POST(self):
+        if self.headers.get("Sec-Fetch-Site", "same-origin") != "same-origin":
+            return self.send_json(403, {"error": "Cross-site requests are not allowed."})
+        self.do_GET()
+
+    def send_json(self, status, value):
+        self.send(status, json.dumps(value).encode(), "application/json")
+
+    def send(self, status, body, content_type):
+        with contextlib.suppress(ConnectionError):
+            self.send_response(status)
+            self.send_header("Content-Type", content_type)
+            self.end_headers()
+            self.wfile.write(body)
+
+    def log_request(self, *_):
+        pass
+
+
+def is_cluster_ready():
+    with contextlib.suppress(httpx.HTTPError):
+        return all(admin.get(f"{store.endpoint}/health/ready").is_success for store in stores.values())
+
+
+def start_cluster(options, cleanup):
+    program = [options.atoll, "dev"] if options.atoll else [ROOT / "scripts/dev"]
+    arguments = ["--config", options.config.resolve(), "--data", options.data.resolve()]
+    cluster = cleanup.enter_context(subprocess.Popen(program + arguments))
+    # Ctrl-C also reaches the cluster, and a second signal would abort its graceful shutdown.
+    cleanup.push(lambda kind, *_: None if kind is KeyboardInterrupt else cluster.terminate())
+    while not is_cluster_ready():
+        if cluster.poll() is not None:
+            sys.exit("the cluster did not start")
+        time.sleep(0.5)
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="examples/shop/run", description=__doc__)
+    parser.add_argument("--port", type=int, default=8200, help="port of the shop (default: 8200)")
+    parser.add_argument("--config", type=Path, default=ROOT / "regions.toml", help="cluster configuration")
+    parser.add_argument("--data", type=Path, default=ROOT / ".atoll", help="data directory of the cluster")
+    parser.add_argument("--atoll", help="binary to run (default: build it with scripts/dev)")
+    options = parser.parse_args()
+    for region in tomllib.loads(options.config.read_text())["region"]:
+        node = region["node"][0]
+        stores[region["id"]] = Store(f"http://{node['http']}", f"http://{node['s3']}")
+
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    with contextlib.suppress(KeyboardInterrupt), contextlib.ExitStack() as cleanup:
+        server = cleanup.enter_context(ThreadingHTTPServer(("127.0.0.1", options.port), Handler))
+        if not is_cluster_ready():
+            start_cluster(options, cleanup)
+        next(iter(stores.values())).seed()
+        print(
+            f"\nThe shop is open at http://127.0.0.1:{server.server_port}/ (press Ctrl-C to stop)", flush=True
+        )
+        server.serve_forever()
+
+
+if __name__ == "__main__":
+    main()

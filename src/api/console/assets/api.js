@@ -1,0 +1,86 @@
+// Requests to the native API. The session cookie authenticates them.
+
+/** The signed-in user and the cluster, as loaded by app.js. */
+export const state = { session: null, topology: null, hasAccessKeys: false };
+
+export const canWrite = () => state.session.role !== "reader";
+export const isAdmin = () => state.session.role === "admin";
+export const regionNames = () => state.topology.regions.map(({ region }) => region);
+
+/** Makes a read return the data of the responding region, whatever the namespace's default is. */
+export const LOCAL = { "Atoll-Consistency": "local_quorum" };
+export const PAGE_SIZE = 100;
+const TIMEOUT_MS = 30_000;
+
+/** Creates the error for a failed request. Status 0 means that no response arrived. */
+export function requestError(status, detail) {
+  if (status === 401) dispatchEvent(new Event("unauthenticated"));
+  const fallback = status
+    ? `The request failed with status ${status}.`
+    : `${location.host} is not responding. Check your connection, or use another region's console.`;
+  return Object.assign(new Error(detail || fallback), { status });
+}
+
+/** Template tag that percent-encodes each value as one path segment. */
+export function path(literals, ...values) {
+  // Browsers resolve dot segments even if they are encoded, which would address another resource.
+  if (values.some((value) => ["", ".", ".."].includes(value))) {
+    throw new Error(
+      'A browser cannot address the names "." and "..", or an empty name. Use the CLI.',
+    );
+  }
+  return String.raw(literals, ...values.map(encodeURIComponent));
+}
+
+/** Appends query parameters. Omits empty values, and sends `true` as a name without a value. */
+export function withQuery(base, query = {}) {
+  const pairs = Object.entries(query)
+    .filter(([, value]) => value != null && value !== "" && value !== false)
+    .map(([name, value]) => (value === true ? name : `${name}=${encodeURIComponent(value)}`));
+  return pairs.length ? `${base}?${pairs.join("&")}` : base;
+}
+
+/** Sends a request below `/v1`. `target` is the `REGION` or `REGION/NODE` that executes it. */
+export async function request(method, url, { query, json, body, headers, target, signal } = {}) {
+  const response = await fetch(withQuery(`/v1/${url}`, query), {
+    method,
+    body: json ? JSON.stringify(json) : body,
+    headers: new Headers({
+      "Atoll-Csrf": "1",
+      ...(method !== "GET" && { "Content-Type": "application/json" }),
+      ...(target && { "Atoll-Target": target }),
+      ...headers,
+    }),
+    cache: "no-store",
+    signal: signal ?? AbortSignal.timeout(TIMEOUT_MS),
+  }).catch(() => Promise.reject(requestError(0)));
+  if (response.status < 400) return response;
+  throw requestError(response.status, (await response.json().catch(() => ({}))).detail);
+}
+
+const jsonRequest = (method) => async (url, options) => {
+  const response = await request(method, url, options);
+  return response.status === 204 ? null : response.json();
+};
+export const [get, put, post, remove] = ["GET", "PUT", "POST", "DELETE"].map(jsonRequest);
+
+/** Rejection handler that converts 404 to null. */
+export const nullIfMissing = (error) => (error.status === 404 ? null : Promise.reject(error));
+
+/** Parses JSON so that `JSON.stringify` reproduces every number without rounding it. */
+export const parseExactly = (text) =>
+  JSON.parse(text, (_, value, context) =>
+    typeof value === "number" && context ? JSON.rawJSON(context.source) : value,
+  );
+
+/** Returns the status of every reachable node of a region. Fails if no node responds. */
+export async function nodeStatuses(region) {
+  // A region that is resyncing cannot verify credentials, but still reports its status.
+  const first = await get("cluster/status", { target: region }).catch(() =>
+    get("cluster/status", { query: { region } }),
+  );
+  const others = first.nodes
+    .filter(({ node, state }) => node !== first.node && state === "up")
+    .map(({ node }) => get("cluster/status", { target: `${region}/${node}` }).catch(() => []));
+  return [first, ...(await Promise.all(others)).flat()];
+}

@@ -1,0 +1,367 @@
+// The bucket list, and each bucket's objects, search and settings.
+
+import { PAGE_SIZE, canWrite, get, isAdmin, nullIfMissing, path, put } from "./api.js";
+import { bytes, count, number, time } from "./format.js";
+import { breadcrumbs, objectPage, versionsTable } from "./object.js";
+import { all, decodedKey, getXml, s3, sendXml, text, xml } from "./s3.js";
+import {
+  actions,
+  badge,
+  button,
+  card,
+  code,
+  dangerButton,
+  dialog,
+  empty,
+  field,
+  filter,
+  go,
+  h,
+  header,
+  icon,
+  link,
+  live,
+  muted,
+  name,
+  pager,
+  table,
+  tabs,
+} from "./ui.js";
+import { acceptDrops, uploadButton } from "./uploads.js";
+
+export function bucketsPage(params) {
+  const { bucket, key, prefix = "" } = params;
+  if (key) return objectPage(params);
+  if (!bucket) {
+    return [
+      header(
+        "Buckets",
+        "S3-compatible object storage",
+        isAdmin() && button("Create bucket", createBucket, "primary"),
+      ),
+      h(".card", live(bucketList)),
+    ];
+  }
+  return [
+    header(name(bucket), breadcrumbs(bucket, prefix)),
+    tabs(
+      params,
+      { bucket, prefix },
+      {
+        objects,
+        versions: ({ after, starts = "" }) =>
+          card(
+            null,
+            filter("starts", "Filter by prefix"),
+            live(() => versionsTable({ bucket, prefix: prefix + starts, after })),
+          ),
+        search,
+        ...(isAdmin() && { policy, lifecycle, settings }),
+      },
+    ),
+  ];
+}
+
+async function bucketList() {
+  // A policy can allow listing buckets without allowing access to their usage.
+  const [list, { usage }] = await Promise.all([
+    getXml({}),
+    get("data").catch(() => ({ usage: [] })),
+  ]);
+  const buckets = all(list, "Bucket").map((entry) => {
+    const bucket = text(entry, "Name");
+    return {
+      bucket,
+      created: text(entry, "CreationDate"),
+      ...usage.find(({ namespace }) => namespace === bucket),
+    };
+  });
+  return table(
+    buckets,
+    {
+      Name: ({ bucket }) => link([icon("buckets"), bucket], "buckets", { bucket }),
+      Keys: (row) => number(row.used_records),
+      Size: (row) => bytes(row.used_bytes),
+      Created: (row) => time(row.created),
+    },
+    empty("No buckets yet", "A bucket holds files, and replicates them to every region."),
+  );
+}
+
+function createBucket() {
+  const nameField = field("bucket", "Name", {
+    required: true,
+    hint: "3 to 63 lowercase letters, digits, hyphens and dots",
+  });
+  dialog(
+    "Create bucket",
+    nameField,
+    ({ bucket }) => s3("PUT", { bucket }).then(() => go("buckets", { bucket })),
+    { label: "Create" },
+  );
+}
+
+function objects({ bucket, prefix = "", starts = "", after }) {
+  const list = async () => {
+    const page = await getXml(
+      { bucket },
+      {
+        "list-type": 2,
+        "encoding-type": "url",
+        delimiter: "/",
+        prefix: prefix + starts,
+        "max-keys": PAGE_SIZE,
+        "continuation-token": after,
+      },
+    );
+    const rows = [
+      ...all(page, "CommonPrefixes").map((entry) => ({ prefix: decodedKey(entry, "Prefix") })),
+      ...all(page, "Contents").map((entry) => ({
+        key: decodedKey(entry, "Key"),
+        size: Number(text(entry, "Size")),
+        modified: text(entry, "LastModified"),
+      })),
+    ];
+    const label = (row) => [
+      icon(row.key ? "file" : "directory"),
+      name((row.key ?? row.prefix).slice(prefix.length) || "(directory marker)"),
+    ];
+    return [
+      table(
+        rows,
+        {
+          Name: (row) => link(label(row), "buckets", { bucket, key: row.key, prefix: row.prefix }),
+          Size: (row) => row.key && bytes(row.size),
+          Modified: (row) => row.key && time(row.modified),
+        },
+        empty("No objects here", canWrite() && "Drop files or directories here, or choose Upload."),
+      ),
+      pager(text(page, "NextContinuationToken")),
+    ];
+  };
+  const newDirectory = () =>
+    dialog(
+      "New directory",
+      field("directory", "Name", {
+        required: true,
+        hint: "A directory exists as long as it contains an object.",
+      }),
+      ({ directory }) => go("buckets", { bucket, prefix: prefix + directory.replace(/\/?$/, "/") }),
+      { label: "Open" },
+    );
+  const element = card(
+    null,
+    [
+      filter("starts", "Filter by prefix"),
+      canWrite() && [button("New directory", newDirectory), uploadButton(bucket, prefix)],
+    ],
+    live(list),
+  );
+  if (canWrite()) acceptDrops(element, bucket, prefix);
+  return element;
+}
+
+function search({ bucket, prefix, q, after }) {
+  const example = "tag.env=prod meta.owner=ann type^=image/ size>=1MiB modified<2027-01-01";
+  const results = async () => {
+    if (!q) {
+      return (await get(path`data/${bucket}`)).search_index
+        ? empty("Search by tag, metadata, content type, size or time", h("code", example))
+        : empty(
+            "Search is not enabled for this bucket",
+            "An admin can enable the search index on the Settings tab.",
+          );
+    }
+    const page = await get(path`data/${bucket}/search`, {
+      query: { q, prefix, after, limit: PAGE_SIZE },
+    });
+    return [
+      table(
+        page.objects,
+        {
+          Key: ({ key }) => link(name(key), "buckets", { bucket, key }),
+          Type: (object) => object.content_type,
+          Tags: ({ tags }) =>
+            Object.entries(tags ?? {}).map((tag) => [h("code", name(tag.join("="))), " "]),
+          Size: (object) => bytes(object.size),
+          Modified: (object) => time(object.last_modified),
+        },
+        empty(page.next ? "No matches on this page" : "No objects match"),
+      ),
+      pager(page.next),
+    ];
+  };
+  return card(null, filter("q", "Search conditions", example), live(results));
+}
+
+function policy({ bucket }) {
+  const query = { policy: true };
+  return live(async () => {
+    const value = (await s3("GET", { bucket }, { query }).catch(nullIfMissing))?.responseText;
+    const edit = () =>
+      dialog(
+        "Edit bucket policy",
+        field("body", "Policy", {
+          value: value ?? '{\n  "Version": "2012-10-17",\n  "Statement": []\n}',
+          rows: 16,
+          required: true,
+          hint: `An AWS-style policy. The objects are arn:aws:s3:::${bucket}/*.`,
+        }),
+        ({ body }) => s3("PUT", { bucket }, { query, body }),
+      );
+    return card(
+      "Bucket policy",
+      [
+        button("Edit policy", edit),
+        value &&
+          dangerButton(
+            "Delete policy",
+            bucket,
+            "The policy's grants and denials stop applying.",
+            () => s3("DELETE", { bucket }, { query }),
+          ),
+      ],
+      value
+        ? h(".body", code(value))
+        : empty("No bucket policy", "Roles and key policies determine who can access this bucket."),
+    );
+  });
+}
+
+/** The lifecycle actions that the editor supports: element, child element and label. */
+const LIFECYCLE_ACTIONS = [
+  ["Expiration", "Days", "Expire objects"],
+  ["NoncurrentVersionExpiration", "NoncurrentDays", "Delete old versions"],
+  ["AbortIncompleteMultipartUpload", "DaysAfterInitiation", "Abort uploads"],
+];
+
+/** Changes one rule at a time, and keeps the XML of the others, which may use further features. */
+function lifecycle({ bucket }) {
+  const query = { lifecycle: true };
+  const load = async () => all(await getXml({ bucket }, query).catch(nullIfMissing), "Rule");
+  const replace = async (old, ...added) => {
+    const rules = [...(await load()).filter((rule) => !rule.isEqualNode(old)), ...added];
+    return rules.length
+      ? sendXml("PUT", { bucket }, query, xml("LifecycleConfiguration", rules))
+      : s3("DELETE", { bucket }, { query });
+  };
+  const add = dangerButton(
+    "Add rule",
+    bucket,
+    "The rule also deletes existing data that is old enough.",
+    (values) =>
+      replace(
+        null,
+        xml(
+          "Rule",
+          xml("ID", values.id),
+          xml("Filter", xml("Prefix", values.prefix)),
+          xml("Status", "Enabled"),
+          LIFECYCLE_ACTIONS.map(
+            ([action, days]) => values[action] && xml(action, xml(days, values[action])),
+          ),
+        ),
+      ),
+    () => [
+      field("id", "Rule name", { required: true }),
+      field("prefix", "Prefix", { hint: "Leave empty to select all objects." }),
+      LIFECYCLE_ACTIONS.map(([action, , label]) =>
+        field(action, `${label} after (days)`, { type: "number", min: 1 }),
+      ),
+    ],
+  );
+  const setStatus = (rule, status) => () => {
+    const changed = rule.cloneNode(true);
+    changed.querySelector("Status").textContent = status;
+    return replace(rule, changed);
+  };
+  const describe = (rule, selector) =>
+    all(rule, selector)
+      .filter((leaf) => !leaf.children.length && leaf.textContent)
+      .map(({ localName, textContent }) =>
+        h(
+          "p",
+          localName.includes("Days")
+            ? `After ${count(Number(textContent), "day")}`
+            : [muted(`${localName} `), name(textContent)],
+        ),
+      );
+  const rules = async () =>
+    table(
+      await load(),
+      {
+        Rule: (rule) => name(text(rule, "ID")),
+        State: (rule) => badge(text(rule, "Status").toLowerCase()),
+        Filter: (rule) => describe(rule, "Filter *, Prefix"),
+        ...Object.fromEntries(
+          LIFECYCLE_ACTIONS.map(([action, , label]) => [
+            label,
+            (rule) => describe(rule, `${action} *`),
+          ]),
+        ),
+        Actions: (rule) =>
+          actions(
+            text(rule, "Status") === "Enabled"
+              ? button("Disable", setStatus(rule, "Disabled"))
+              : dangerButton(
+                  "Enable",
+                  bucket,
+                  "The rule starts to delete data.",
+                  setStatus(rule, "Enabled"),
+                ),
+            dangerButton("Delete", text(rule, "ID") || bucket, "The rule stops applying.", () =>
+              replace(rule),
+            ),
+          ),
+      },
+      empty(
+        "No lifecycle rules",
+        "Rules delete old objects, versions and unfinished uploads automatically.",
+      ),
+    );
+  return card("Lifecycle rules", add, live(rules));
+}
+
+function settings({ bucket }) {
+  const [url, query] = [path`data/${bucket}`, { versioning: true }];
+  const setting = (title, state, action, description) =>
+    card([title, " ", state && badge(state)], action, h("p.body.muted", description));
+  const setVersioning = (status) => () =>
+    sendXml("PUT", { bucket }, query, xml("VersioningConfiguration", xml("Status", status)));
+  return live(async () => {
+    const [configuration, { search_index }] = await Promise.all([
+      getXml({ bucket }, query),
+      get(url),
+    ]);
+    const versioning = text(configuration, "Status").toLowerCase() || "off";
+    return [
+      setting(
+        "Versioning",
+        versioning,
+        versioning === "enabled"
+          ? button("Suspend versioning", setVersioning("Suspended"))
+          : button("Enable versioning", setVersioning("Enabled")),
+        "Keeps the previous version when an object is overwritten or deleted.",
+      ),
+      setting(
+        "Search index",
+        search_index ? "enabled" : "off",
+        button(search_index ? "Disable search" : "Enable search", () =>
+          put(url, { json: { search_index: !search_index } }),
+        ),
+        "Indexes tags, metadata, content types, sizes and times. Existing objects are indexed in the background.",
+      ),
+      setting(
+        "Delete this bucket",
+        null,
+        dangerButton(
+          "Delete bucket",
+          bucket,
+          "The bucket and its settings are deleted in every region.",
+          () => s3("DELETE", { bucket }).then(() => go("buckets")),
+        ),
+        "Only an empty bucket can be deleted.",
+      ),
+    ];
+  });
+}

@@ -1,0 +1,267 @@
+// The page of one object: preview, properties, tags, versions and share links.
+
+import { PAGE_SIZE, canWrite, nullIfMissing, path, post, request } from "./api.js";
+import { bytes, describeData, time, toBase64 } from "./format.js";
+import { all, decodedKey, getXml, s3, s3Url, sendXml, text, xml } from "./s3.js";
+import {
+  actions,
+  badge,
+  button,
+  card,
+  code,
+  dangerButton,
+  dialog,
+  empty,
+  facts,
+  field,
+  go,
+  h,
+  header,
+  link,
+  live,
+  muted,
+  name,
+  pager,
+  showCopyable,
+  table,
+} from "./ui.js";
+
+/** Formats that cannot contain scripts. SVG and HTML are displayed as source text. */
+const IMAGE_TYPES = ["png", "jpeg", "gif", "webp", "avif"].map((format) => `image/${format}`);
+const IMAGE_BYTES_MAX = 8 << 20;
+const TEXT_BYTES_MAX = 64 << 10;
+
+export function breadcrumbs(bucket, prefix) {
+  const directories = [...prefix.matchAll(/([^/]*)\//g)].map(({ 0: segment, 1: label, index }) => [
+    " / ",
+    link(name(label || "(empty)"), "buckets", { bucket, prefix: prefix.slice(0, index) + segment }),
+  ]);
+  return [link("Buckets", "buckets"), " / ", link(bucket, "buckets", { bucket }), directories];
+}
+
+export function objectPage({ bucket, key, version, after }) {
+  const object = { bucket, key, version };
+  const prefix = key.slice(0, key.lastIndexOf("/") + 1);
+  const fileName = key.slice(prefix.length) || key;
+  return [
+    header(
+      name(fileName),
+      breadcrumbs(bucket, prefix),
+      h("a.button.primary", { href: s3Url(object), download: fileName }, "Download"),
+      button("Share", () => share(object)),
+      canWrite() &&
+        !version &&
+        dangerButton(
+          "Delete",
+          fileName,
+          "The object is deleted in every region. A versioned bucket keeps its earlier versions.",
+          () => s3("DELETE", object).then(() => go("buckets", { bucket, prefix })),
+        ),
+    ),
+    live(() => details(object)),
+    card(
+      "Versions",
+      null,
+      live(() => versionsTable({ bucket, key, after })),
+    ),
+  ];
+}
+
+async function details(object) {
+  const head = await s3("HEAD", object).catch(nullIfMissing);
+  if (!head)
+    return h(
+      ".card",
+      empty(
+        "This object does not exist",
+        "It may have been deleted, or may not have been replicated yet.",
+      ),
+    );
+  const [size, type, modified, etag] = [
+    "Content-Length",
+    "Content-Type",
+    "Last-Modified",
+    "ETag",
+  ].map((header) => head.getResponseHeader(header));
+  const metadata = [...head.getAllResponseHeaders().matchAll(/^x-amz-meta-(.*?): (.*)$/gm)].map(
+    ([, key, value]) => [`meta.${key}`, name(value)],
+  );
+  return h(
+    ".split",
+    { "data-key": `${etag} ${type}` },
+    card(
+      "Preview",
+      null,
+      live(() => preview(object, Number(size), type)),
+    ),
+    h(
+      ".stack",
+      card(
+        "Properties",
+        null,
+        h(
+          ".body",
+          facts({
+            Size: bytes(Number(size)),
+            Type: type,
+            Modified: time(modified),
+            ETag: h("code", etag),
+            Version: object.version,
+            ...Object.fromEntries(metadata),
+          }),
+        ),
+      ),
+      live(() => tags(object)),
+    ),
+  );
+}
+
+async function preview({ bucket, key, version }, size, type) {
+  if (!size) return empty("This object is empty");
+  const isImage = IMAGE_TYPES.includes(type) && size <= IMAGE_BYTES_MAX;
+  const length = isImage ? size : Math.min(size, TEXT_BYTES_MAX);
+  const response = await request("GET", path`s3/${bucket}/${key}`, {
+    query: { versionId: version },
+    headers: { Range: `bytes=0-${length - 1}` },
+  });
+  const data = new Uint8Array(await response.arrayBuffer());
+  // A data URL has an opaque origin, unlike a blob URL.
+  if (isImage)
+    return h(
+      ".body",
+      h("img.preview", {
+        src: `data:${type};base64,${toBase64(data)}`,
+        alt: "Preview of the object",
+      }),
+    );
+  const isPrefix = length < size;
+  return h(
+    ".body.stack",
+    code(describeData(data, { isPrefix })),
+    isPrefix && muted("Download the object to see all of it."),
+  );
+}
+
+async function tags(object) {
+  const query = { tagging: true };
+  const load = async () => all(await getXml(object, query), "Tag");
+  const replace = async (key, added) =>
+    sendXml(
+      "PUT",
+      object,
+      query,
+      xml(
+        "Tagging",
+        xml(
+          "TagSet",
+          (await load()).filter((tag) => text(tag, "Key") !== key),
+          added,
+        ),
+      ),
+    );
+  const set = () =>
+    dialog(
+      "Set tag",
+      [field("key", "Key", { required: true }), field("value", "Value")],
+      ({ key, value }) => replace(key, xml("Tag", xml("Key", key), xml("Value", value))),
+    );
+  return card(
+    "Tags",
+    canWrite() && button("Set tag", set),
+    table(
+      await load(),
+      {
+        Key: (tag) => name(text(tag, "Key")),
+        Value: (tag) => name(text(tag, "Value")),
+        Actions:
+          canWrite() &&
+          ((tag) =>
+            dangerButton("Remove", text(tag, "Key"), "The tag is removed from this version.", () =>
+              replace(text(tag, "Key")),
+            )),
+      },
+      empty("No tags"),
+    ),
+  );
+}
+
+function share({ bucket, key, version }) {
+  const options = { 900: "15 minutes", 3600: "1 hour", 43200: "12 hours" };
+  dialog(
+    "Share",
+    field("seconds", "Valid for", { options, value: "3600" }),
+    async ({ seconds }) => {
+      const { url, expires_at } = await post("auth/presign", {
+        json: { bucket, key, version_id: version, seconds: Number(seconds) },
+      });
+      showCopyable(
+        "Share link",
+        `Anyone with this link can download the object until ${time(expires_at)}.`,
+        url,
+      );
+    },
+    { label: "Create link" },
+  );
+}
+
+/** Lists the versions of one `key`, or of all keys with `prefix`, including deleted objects. */
+export async function versionsTable({ bucket, key, prefix = key, after }) {
+  const [keyMarker, versionMarker] = JSON.parse(after ?? "[]");
+  const page = await getXml(
+    { bucket },
+    {
+      versions: true,
+      "encoding-type": "url",
+      prefix,
+      "max-keys": PAGE_SIZE,
+      "key-marker": keyMarker,
+      "version-id-marker": versionMarker,
+    },
+  );
+  const isSelected = (listed) => listed && (!key || listed === key);
+  const rows = all(page, "Version, DeleteMarker").map((entry) => ({
+    object: { bucket, key: decodedKey(entry, "Key"), version: text(entry, "VersionId") },
+    isMarker: entry.localName === "DeleteMarker",
+    isLatest: text(entry, "IsLatest") === "true",
+    size: Number(text(entry, "Size")),
+    modified: text(entry, "LastModified"),
+  }));
+  const restore = ({ key, version }) =>
+    s3(
+      "PUT",
+      { bucket, key },
+      { headers: { "x-amz-copy-source": path`/${bucket}/${key}?versionId=${version}` } },
+    );
+  const next = [decodedKey(page, "NextKeyMarker"), text(page, "NextVersionIdMarker")];
+  return [
+    table(
+      rows.filter(({ object }) => isSelected(object.key)),
+      {
+        Key:
+          !key && (({ object }) => link(name(object.key), "buckets", { bucket, key: object.key })),
+        Version: ({ object, isMarker }) =>
+          isMarker
+            ? object.version
+            : link(object.version === "null" ? "Unversioned" : object.version, "buckets", object),
+        State: ({ isMarker, isLatest }) =>
+          badge(isMarker ? "delete_marker" : isLatest ? "current" : "noncurrent"),
+        Size: (row) => !row.isMarker && bytes(row.size),
+        Modified: (row) => time(row.modified),
+        Actions:
+          canWrite() &&
+          (({ object, isMarker, isLatest }) =>
+            actions(
+              !isMarker && !isLatest && button("Restore", () => restore(object)),
+              dangerButton(
+                "Delete version",
+                object.key,
+                `Version ${object.version} is deleted permanently.`,
+                () => s3("DELETE", object),
+              ),
+            )),
+      },
+      empty("No versions"),
+    ),
+    pager(isSelected(next[0]) && JSON.stringify(next)),
+  ];
+}

@@ -1,0 +1,280 @@
+// The overview page: regions and links, convergence, traffic and problems.
+
+import { get, nodeStatuses, post, regionNames, state } from "./api.js";
+import { count, duration, number, truncate, words } from "./format.js";
+import { badge, button, card, empty, h, header, link, live, muted, table, toneOf } from "./ui.js";
+
+const POLL_MS = 2000;
+const SAMPLES_MAX = 90;
+
+/** Traffic while the overview was open, oldest first. Nodes store no history. */
+const samples = [];
+let previous = { at: 0, counters: new Map() };
+
+export function overviewPage() {
+  const { cluster, version } = state.topology;
+  return [
+    header("Overview", `Cluster ${cluster}, running Atoll ${version}`),
+    live(overview, POLL_MS),
+  ];
+}
+
+async function loadRegion(name) {
+  const digest = get("cluster/digest", { target: name }).catch(() => null);
+  try {
+    const nodes = await nodeStatuses(name);
+    return { name, nodes, health: nodes[0].state, peers: nodes[0].peers, digest: await digest };
+  } catch (error) {
+    if (name === state.topology.region) throw error;
+    return { name, nodes: [], health: "unreachable", peers: [] };
+  }
+}
+
+async function overview() {
+  const regions = await Promise.all(regionNames().map(loadRegion));
+  const nodes = regions.flatMap((region) => region.nodes);
+  recordTraffic(nodes);
+  const healthy = regions.filter(({ health }) => health === "healthy").length;
+  const { rate, latencyMs } = samples.at(-1) ?? {};
+  const links = regions.flatMap(({ name, peers }) =>
+    peers.map((peer) => ({ from: name, ...peer })),
+  );
+  return [
+    h(
+      ".tiles",
+      tile(
+        "Healthy regions",
+        `${healthy} of ${regions.length}`,
+        muted(`${count(nodes.length, "node")} responding`),
+        healthy === regions.length ? "good" : "warn",
+      ),
+      convergence(regions),
+      tile("Requests per second", number(rate), sparkline(samples.map((sample) => sample.rate))),
+      tile(
+        "Mean latency",
+        duration(latencyMs),
+        sparkline(samples.map((sample) => sample.latencyMs ?? 0)),
+      ),
+    ),
+    h(
+      ".split",
+      card("Replication", muted("Round-trip times"), diagram(regions, links)),
+      h(".stack", state.topology.dev && partitionControls(regions), problems(regions)),
+    ),
+    card(
+      "Links",
+      null,
+      table(
+        links,
+        {
+          Link: (link) => `${link.from} → ${link.region}`,
+          State: (link) => badge(link.link),
+          "Round trip": (link) => duration(link.rtt_ms),
+          "Backlog to send": (link) => count(link.backlog_changes, "change"),
+          "Lag behind peer": (link) => duration(link.lag_ms),
+        },
+        empty("No links", "This cluster has one region. Add another on the Regions page."),
+      ),
+    ),
+  ];
+}
+
+function recordTraffic(nodes) {
+  const at = performance.now();
+  if (at - previous.at < POLL_MS / 2 && previous.counters.size) return;
+  const counters = new Map(
+    nodes.map(({ region, node, requests }) => [`${region}/${node}`, requests]),
+  );
+  // Counters restart at zero with their node.
+  const increase = (field) =>
+    [...counters].reduce(
+      (sum, [node, now]) =>
+        sum + Math.max(0, now[field] - (previous.counters.get(node) ?? now)[field]),
+      0,
+    );
+  const requests = increase("count");
+  if (previous.counters.size) {
+    samples.push({
+      rate: (1000 * requests) / (at - previous.at),
+      latencyMs: requests ? (1000 * increase("seconds")) / requests : null,
+    });
+    samples.splice(0, samples.length - SAMPLES_MAX);
+  }
+  previous = { at, counters };
+}
+
+const tile = (title, value, detail, tone = "") =>
+  h("section.card.tile", h("h2", title), h(`strong.${tone}`, value), detail);
+
+function convergence(regions) {
+  const result = (value, tone, detail) => tile("Digests", value, muted(detail), tone);
+  const missing = regions.filter(({ digest }) => !digest).map(({ name }) => name);
+  if (missing.length) return result("Unknown", "warn", `No digest from ${missing.join(", ")}`);
+  const differs = (field) => (index) =>
+    new Set(regions.map(({ digest }) => JSON.stringify(digest[field][index]))).size > 1;
+  const partitions = [...regions[0].digest.partitions.keys()];
+  const different = partitions.filter(differs("partitions"));
+  if (!different.length) return result("Converged", "good", "All regions hold the same data");
+  // Regions that have applied the same changes must have the same digest.
+  if (!different.every(differs("vector")))
+    return result("Diverged", "bad", "Run atoll scrub to repair");
+  const isLinked = regions.every(({ peers }) => peers.every((peer) => peer.link === "up"));
+  return result(
+    isLinked ? "Replicating" : "Out of sync",
+    isLinked ? "" : "warn",
+    `Changes pending in ${count(different.length, "partition")}`,
+  );
+}
+
+function sparkline(values) {
+  if (values.length < 2) return muted("Collecting samples…");
+  const max = Math.max(...values) || 1;
+  const line = `M${values.map((value, index) => `${(100 * index) / (values.length - 1)} ${27 - (25 * value) / max}`).join("L")}`;
+  return h(
+    "svg.sparkline",
+    { viewBox: "0 0 100 28", preserveAspectRatio: "none", "aria-hidden": "true" },
+    h("path.area", { d: `${line}V28H0z` }),
+    h("path", { d: line }),
+  );
+}
+
+/** Draws the regions on an ellipse. The table of links is the accessible equivalent. */
+function diagram(regions, links) {
+  const scale = Math.max(1, regions.length / 5);
+  const [radiusX, radiusY] = [(innerWidth < 700 ? 150 : 240) * scale, 170 * scale];
+  const placed = regions.map((region, index) => {
+    const angle = 2 * Math.PI * (index / regions.length + (regions.length === 2 ? 0.125 : 0));
+    return { ...region, x: -radiusX * Math.sin(angle), y: -radiusY * Math.cos(angle) };
+  });
+  const edges = placed.flatMap((one, index) =>
+    placed.slice(0, index).map((other) => edge(one, other, links, regions.length)),
+  );
+  const ys = placed.map(({ y }) => y);
+  const [top, bottom] = [Math.min(...ys) - 65, Math.max(...ys) + 65];
+  const viewBox = [-radiusX - 85, top, 2 * radiusX + 170, bottom - top].join(" ");
+  const description = regions.map(({ name, health }) => `${name} is ${health}`).join(", ");
+  return h(
+    "svg.diagram",
+    { viewBox, role: "img", "aria-label": description },
+    edges,
+    placed.map(vertex),
+  );
+}
+
+function edge(one, other, links, regionCount) {
+  const ends = [one.name, other.name];
+  const both = links.filter((link) => ends.includes(link.from) && ends.includes(link.region));
+  const worst = both.find(({ link }) => link === "paused") ??
+    both.find(({ link }) => link !== "up") ??
+    both[0] ?? { link: "unknown" };
+  const backlog = both.reduce((sum, link) => sum + link.backlog_changes, 0);
+  const lines = [
+    worst.link === "up" ? duration(worst.rtt_ms) : words(worst.link),
+    ...(backlog
+      ? [
+          `${number(backlog)} queued`,
+          `lag ${duration(Math.max(...both.map((link) => link.lag_ms)))}`,
+        ]
+      : []),
+  ];
+  const line = { x1: one.x, y1: one.y, x2: other.x, y2: other.y };
+  // The diagonals of a square cross at their midpoints, where their labels would overlap.
+  const along = (axis) => one[axis] + (other[axis] - one[axis]) * (regionCount === 4 ? 0.38 : 0.5);
+  const height = 16 * lines.length + 10;
+  return h(
+    `g.edge.${toneOf(worst.link)}`,
+    h("line", line),
+    regionCount <= 5 &&
+      h(
+        "g",
+        { transform: `translate(${along("x")} ${along("y") - height / 2})` },
+        h("rect", { x: -46, width: 92, height, rx: 13 }),
+        lines.map((text, index) => h(index ? "text.detail" : "text", { y: 17 + 16 * index }, text)),
+      ),
+  );
+}
+
+function vertex({ name, health, nodes, digest, x, y }) {
+  return h(
+    `g.vertex.${toneOf(health)}`,
+    { transform: `translate(${x} ${y})` },
+    h("rect.halo", { x: -79, y: -45, width: 158, height: 90, rx: 19 }),
+    h("rect", { x: -74, y: -40, width: 148, height: 80, rx: 14 }),
+    h("text.title", { y: -12 }, truncate(name, 15)),
+    h("text", { y: 8 }, words(health), nodes.length > 0 && ` · ${count(nodes.length, "node")}`),
+    h("text.detail", { y: 26 }, digest ? `digest ${digest.root.slice(0, 8)}` : "no digest"),
+  );
+}
+
+function problems(regions) {
+  const found = regions.flatMap(({ name, nodes }) => {
+    const unreachable = {
+      summary: "No node responds.",
+      remedy:
+        "Check the region's nodes and network. If the region is permanently lost, evict it on the Regions page.",
+    };
+    return (nodes.length ? nodes.flatMap((node) => node.problems) : [unreachable]).map(
+      (problem) => ({ name, ...problem }),
+    );
+  });
+  const items = [...Map.groupBy(found, ({ summary }) => summary)].map(([summary, same]) =>
+    h(
+      "li",
+      h("strong", [...new Set(same.map(({ name }) => name))].join(", ")),
+      ": ",
+      summary,
+      h("p.muted", same[0].remedy),
+    ),
+  );
+  return card(
+    "Problems",
+    items.length > 0 && badge(String(items.length), "warn"),
+    items.length
+      ? h("ul.problems", { tabindex: 0, "aria-label": "Problems" }, items)
+      : empty("No active problems"),
+  );
+}
+
+function partitionControls(regions) {
+  const setLink = (target, peer, action) => post(`cluster/links/${peer}/${action}`, { target });
+  const control = ({ name, peers }) => {
+    const isCut = peers.every(({ link }) => link === "paused");
+    // Either end can pause a link, so healing resumes both ends.
+    const change = (action) => () =>
+      Promise.all(
+        peers.flatMap(({ region }) => [
+          setLink(name, region, action),
+          setLink(region, name, action),
+        ]),
+      );
+    return isCut
+      ? button(`Heal ${name}`, change("resume"), "primary")
+      : button(`Cut off ${name}`, change("pause"));
+  };
+  return (
+    regions.length > 1 &&
+    card(
+      "Try a network partition",
+      badge("development"),
+      h(
+        ".body.stack",
+        h(
+          "ol",
+          h("li", "Cut off a region."),
+          h(
+            "li",
+            link("Write the same key", "records", {
+              namespace: "demo",
+              tab: "registers",
+              key: "greeting",
+            }),
+            " on both sides.",
+          ),
+          h("li", "Heal the region and watch the digests converge."),
+          h("li", link("Restore the losing version", "conflicts"), "."),
+        ),
+        h(".actions", regions.map(control)),
+      ),
+    )
+  );
+}

@@ -1,0 +1,281 @@
+// One record in all regions, side by side. Each region's card also writes to that region.
+
+import {
+  LOCAL,
+  PAGE_SIZE,
+  canWrite,
+  get,
+  nullIfMissing,
+  parseExactly,
+  path,
+  post,
+  put,
+  regionNames,
+  remove,
+  request,
+} from "./api.js";
+import { asText, describeData, fromBase64, time, toBase64, truncate } from "./format.js";
+import {
+  actions,
+  badge,
+  button,
+  card,
+  code,
+  dangerButton,
+  dialog,
+  empty,
+  facts,
+  field,
+  h,
+  header,
+  link,
+  live,
+  name,
+  notice,
+  pager,
+} from "./ui.js";
+
+export const RECORD_TYPES = {
+  registers: {
+    view: register,
+    description: "A register holds one value. Concurrent writes conflict.",
+  },
+  counters: { view: counter, description: "A counter sums the increments of all regions." },
+  sets: {
+    view: set,
+    description: "A set holds strings. An addition wins over a concurrent removal.",
+  },
+  maps: { view: map, description: "A map holds JSON fields, which merge independently." },
+  flags: { view: flag, description: "A flag is either enabled or disabled." },
+};
+
+export function recordPage({ namespace, tab = "registers", key, after }) {
+  if (!Object.hasOwn(RECORD_TYPES, tab)) throw new Error("The link has an unknown record type.");
+  const url = path`data/${namespace}/${tab}/${key}`;
+  const column = (target) => {
+    const deletion = () =>
+      dangerButton(
+        "Delete",
+        key,
+        `The record is deleted in ${target}, and the deletion replicates to the other regions.`,
+        () => remove(url, { target }),
+      );
+    const element = card(
+      target,
+      null,
+      h(
+        ".body",
+        live(() => RECORD_TYPES[tab].view({ url, target, after, deletion }), 2000),
+      ),
+    );
+    element.ariaLabel = target;
+    return element;
+  };
+  return [
+    header(name(key), [
+      link("Records", "records"),
+      " / ",
+      link(namespace, "records", { namespace, tab }),
+      ` · ${RECORD_TYPES[tab].description}`,
+    ]),
+    h(".columns", regionNames().map(column)),
+  ];
+}
+
+const editing = (...buttons) => canWrite() && actions(buttons);
+
+/** Reads a register or a map field. `versions` has several entries if there are siblings. */
+export async function readValue(url, target) {
+  const response = await request("GET", url, { target, headers: LOCAL }).catch(nullIfMissing);
+  if (!response) return { versions: [], condition: { "If-None-Match": "*" } };
+  if (response.status === 300) {
+    const { siblings, context } = await response.json();
+    return {
+      versions: siblings.map((sibling) => ({ ...sibling, data: fromBase64(sibling.value_base64) })),
+      condition: { "Atoll-Context": context },
+    };
+  }
+  const [content_type, version, expires_at, etag] = [
+    "Content-Type",
+    "Atoll-Version",
+    "Atoll-Expires-At",
+    "ETag",
+  ].map((header) => response.headers.get(header));
+  const data = new Uint8Array(await response.arrayBuffer());
+  return {
+    versions: [{ data, content_type, version, expires_at }],
+    condition: { "If-Match": etag },
+  };
+}
+
+const remainingSeconds = (expiresAt) =>
+  expiresAt && Math.max(1, Math.round((new Date(expiresAt) - Date.now()) / 1000));
+const ttlField = (expiresAt) =>
+  field("ttl_seconds", "Time to live (seconds)", {
+    type: "number",
+    min: 1,
+    value: remainingSeconds(expiresAt),
+    placeholder: "Unlimited",
+  });
+
+/** Edits the stored bytes without parsing them. `condition` protects a concurrent change. */
+function editValue(
+  { url, target, isField },
+  condition,
+  { data = new Uint8Array(), content_type = "text/plain", expires_at } = {},
+) {
+  // A text area would convert carriage returns to line feeds.
+  const text = data.includes(13) ? null : asText(data);
+  dialog(
+    `Write in ${target}`,
+    [
+      field("value", text === null ? "Value (Base64)" : "Value", {
+        value: text ?? toBase64(data),
+        rows: 9,
+      }),
+      !isField && field("type", "Content type", { value: content_type, required: true }),
+      ttlField(expires_at),
+    ],
+    ({ value, type = content_type, ttl_seconds }) =>
+      put(url, {
+        target,
+        query: { ttl_seconds },
+        headers: { ...condition, "Content-Type": type },
+        body: text === null ? fromBase64(value) : new TextEncoder().encode(value),
+      }),
+  );
+}
+
+async function register(record) {
+  const { versions, condition } = await readValue(record.url, record.target);
+  const edit = (label, version) => button(label, () => editValue(record, condition, version));
+  if (!versions.length) return [empty("No value in this region"), editing(edit("Write"))];
+  const hasSiblings = versions.length > 1;
+  return [
+    hasSiblings && notice("warn", `${versions.length} concurrent versions`),
+    versions.map((version) => [
+      code(truncate(describeData(version.data), 20_000)),
+      facts({
+        Type: version.content_type,
+        Version: h("code", version.version),
+        Expires: version.expires_at && time(version.expires_at),
+      }),
+      hasSiblings && editing(edit("Resolve with this version", version)),
+    ]),
+    editing(!hasSiblings && edit("Edit", versions[0]), record.deletion()),
+  ];
+}
+
+async function counter({ url, target, deletion }) {
+  const { value, value_text } = await get(url, { target, headers: LOCAL });
+  const add = () => {
+    // Submitting the dialog again after a timeout must not add twice.
+    const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
+    dialog(
+      `Add in ${target}`,
+      field("amount", "Amount", {
+        value: 1,
+        required: true,
+        pattern: "-?[0-9]+",
+        hint: "A negative amount subtracts.",
+      }),
+      ({ amount }) => post(url, { target, headers, body: `{"add":${BigInt(amount)}}` }),
+    );
+  };
+  return [
+    h("strong.figure", BigInt(value_text ?? value).toLocaleString("en")),
+    editing(button("Add", add), deletion()),
+  ];
+}
+
+async function flag({ url, target, deletion }) {
+  const response = await request("GET", url, { target, headers: LOCAL }).catch(nullIfMissing);
+  const enabled = (await response?.json())?.enabled;
+  const toggle = () =>
+    put(url, {
+      target,
+      json: { enabled: !enabled },
+      query: { ttl_seconds: remainingSeconds(response?.headers.get("Atoll-Expires-At")) },
+    });
+  return [
+    h("p", badge(enabled ? "enabled" : "disabled")),
+    editing(button(enabled ? "Disable" : "Enable", toggle), deletion()),
+  ];
+}
+
+async function readParts({ url, target, after }) {
+  const response = await request("GET", url, {
+    target,
+    headers: LOCAL,
+    query: { after, limit: PAGE_SIZE },
+  });
+  return parseExactly(await response.text());
+}
+
+/** Creates the list item for a set member or a map field. */
+function part({ url, target }, key, value, edit) {
+  const removal = dangerButton("Remove", key, "The removal replicates to the other regions.", () =>
+    post(url, { target, json: { remove: [key] } }),
+  );
+  return h("li", { "data-key": key }, h("", name(key), value), editing(edit, removal));
+}
+
+async function set(record) {
+  const { url, target } = record;
+  const { members, next } = await readParts(record);
+  const add = () =>
+    dialog(
+      `Add a member in ${target}`,
+      [field("member", "Member", { required: true }), ttlField()],
+      ({ member, ttl_seconds }) =>
+        post(url, { target, query: { ttl_seconds }, json: { add: [member] } }),
+    );
+  return [
+    members.length
+      ? h(
+          "ul.parts",
+          members.map((member) => part(record, member)),
+        )
+      : empty("No members in this region"),
+    editing(button("Add member", add), record.deletion()),
+    pager(next),
+  ];
+}
+
+async function map(record) {
+  const { url, target } = record;
+  const { fields, next } = await readParts(record);
+  const add = () =>
+    dialog(
+      `Add a field in ${target}`,
+      [
+        field("key", "Field", { required: true }),
+        field("body", "Value (JSON)", { rows: 6, required: true }),
+        ttlField(),
+      ],
+      ({ key, body, ttl_seconds }) =>
+        put(url + path`/${key}`, {
+          target,
+          body,
+          query: { ttl_seconds },
+          headers: { "If-None-Match": "*" },
+        }),
+    );
+  const edit = async (fieldUrl) => {
+    const { versions, condition } = await readValue(fieldUrl, target);
+    editValue({ url: fieldUrl, target, isField: true }, condition, versions[0]);
+  };
+  const items = Object.entries(fields).map(([key, value]) =>
+    part(
+      record,
+      key,
+      h("p", h("code", truncate(JSON.stringify(value), 200))),
+      button("Edit", () => edit(url + path`/${key}`)),
+    ),
+  );
+  return [
+    items.length ? h("ul.parts", items) : empty("No fields in this region"),
+    editing(button("Add field", add), record.deletion()),
+    pager(next),
+  ];
+}

@@ -1,0 +1,58 @@
+// Requests to the S3 API, through the same-origin gateway at /v1/s3.
+
+import { path, requestError, withQuery } from "./api.js";
+
+export function s3Url({ bucket, key, version }, query) {
+  const resource = key != null ? path`${bucket}/${key}` : bucket ? path`${bucket}` : "";
+  return withQuery(`/v1/s3/${resource}`, { ...query, versionId: version });
+}
+
+/** Sends a request and returns the completed XMLHttpRequest. `fetch` has no upload progress. */
+export function s3(method, resource, { query, body, headers, onProgress, signal } = {}) {
+  return new Promise((resolve, reject) => {
+    signal?.throwIfAborted();
+    const xhr = new XMLHttpRequest();
+    xhr.open(method, s3Url(resource, query));
+    const all = { "Atoll-Csrf": "1", "Cache-Control": method === "HEAD" && "no-cache", ...headers };
+    for (const [name, value] of Object.entries(all)) if (value) xhr.setRequestHeader(name, value);
+    xhr.upload.onprogress = (event) => onProgress?.(event.loaded);
+    xhr.onerror = () => reject(requestError(0));
+    xhr.onabort = () => reject(signal?.reason ?? requestError(0));
+    xhr.onload = () => {
+      // Copies and completions can report an error after sending status 200.
+      // Parsing a body that is not XML would make Chromium log a CSP violation.
+      const isXml = xhr.responseText.trimStart().startsWith("<");
+      const error = isXml ? xhr.responseXML?.querySelector("Error") : null;
+      if (xhr.status < 400 && !error) return resolve(xhr);
+      const isProblem = xhr.getResponseHeader("Content-Type")?.includes("json") && xhr.responseText;
+      const detail = isProblem ? JSON.parse(xhr.responseText).detail : text(error, "Message");
+      reject(requestError(xhr.status, detail));
+    };
+    signal?.addEventListener("abort", () => xhr.abort());
+    xhr.send(body);
+  });
+}
+
+export const getXml = async (resource, query) => (await s3("GET", resource, { query })).responseXML;
+export const text = (element, selector) => element?.querySelector(selector)?.textContent ?? "";
+export const all = (element, selector) => [...(element?.querySelectorAll(selector) ?? [])];
+
+/** Reads a key from a listing that was requested with `encoding-type=url`. */
+export const decodedKey = (element, selector) =>
+  decodeURIComponent(text(element, selector).replaceAll("+", " "));
+
+const documentForXml = document.implementation.createDocument(null, "");
+
+/** Creates an XML element. Falsy children are omitted. */
+export function xml(name, ...children) {
+  const element = documentForXml.createElementNS("http://s3.amazonaws.com/doc/2006-03-01/", name);
+  element.append(...children.flat().filter(Boolean));
+  return element;
+}
+
+export const sendXml = (method, resource, query, root) =>
+  s3(method, resource, {
+    query,
+    body: new XMLSerializer().serializeToString(root),
+    headers: { "Content-Type": "application/xml" },
+  });

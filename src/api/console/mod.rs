@@ -1,0 +1,137 @@
+//! Serves the web console's embedded files under `/console/` (decision 0076).
+//!
+//! The files are public and contain no cluster data. The console reads all data through `/v1`, with
+//! the user's credentials.
+
+pub(super) mod stored_content;
+
+#[cfg(test)]
+mod console_test;
+
+use std::sync::LazyLock;
+
+use axum::body::{Body, HttpBody as _};
+use axum::extract::Request;
+use axum::http::{HeaderValue, Method, Response, StatusCode, header};
+
+use crate::api::problem::{Code, HttpResult, Problem};
+use crate::api::{headers, responses};
+
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+     img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'self'; \
+     frame-ancestors 'none'; require-trusted-types-for 'script'";
+
+macro_rules! assets {
+    ($($name:literal,)*) => {
+        vec![$(Asset::new($name, include_bytes!(concat!("assets/", $name))),)*]
+    };
+}
+
+static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
+    assets![
+        "access.js",
+        "api.js",
+        "app.js",
+        "buckets.js",
+        "conflicts.js",
+        "console.css",
+        "diff.js",
+        "format.js",
+        "icon.svg",
+        "index.html",
+        "jobs.js",
+        "object.js",
+        "overview.js",
+        "record.js",
+        "records.js",
+        "regions.js",
+        "s3.js",
+        "ui.js",
+        "uploads.js",
+    ]
+});
+
+struct Asset {
+    name: &'static str,
+    bytes: &'static [u8],
+    /// Quoted hash of the content, so that browsers reload the file after an upgrade.
+    etag: String,
+}
+
+impl Asset {
+    fn new(name: &'static str, bytes: &'static [u8]) -> Self {
+        let etag = headers::quoted(&blake3::hash(bytes).to_hex()[..32]);
+        Self { name, bytes, etag }
+    }
+
+    fn content_type(&self) -> &'static str {
+        match self.name.rsplit('.').next() {
+            Some("html") => "text/html; charset=utf-8",
+            Some("css") => "text/css; charset=utf-8",
+            Some("js") => "text/javascript; charset=utf-8",
+            Some("svg") => "image/svg+xml",
+            _ => "application/octet-stream",
+        }
+    }
+
+    fn respond(&self, request: &Request) -> Response<Body> {
+        let content_type = HeaderValue::from_static(self.content_type());
+        let mut response = responses::raw(StatusCode::OK, content_type, self.bytes);
+        // A substring match also accepts lists, and the weak tags that compressing proxies create.
+        let mut cached = request.headers().get_all(header::IF_NONE_MATCH).iter();
+        if cached.any(|tags| tags.to_str().is_ok_and(|tags| tags.contains(&self.etag))) {
+            *response.status_mut() = StatusCode::NOT_MODIFIED;
+            *response.body_mut() = Body::empty();
+        }
+        let etag = HeaderValue::from_str(&self.etag).expect("the tag is quoted hexadecimal");
+        response.headers_mut().insert(header::ETAG, etag);
+        for (name, value) in [
+            (header::CACHE_CONTROL, "no-cache"),
+            (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            (header::REFERRER_POLICY, "same-origin"),
+        ] {
+            response
+                .headers_mut()
+                .insert(name, HeaderValue::from_static(value));
+        }
+        response
+    }
+}
+
+/// Handles a request for a console file. Returns `None` if the path is outside `/console`.
+pub(super) fn serve(request: &Request) -> Option<HttpResult> {
+    let name = match request.uri().path().strip_prefix("/console")? {
+        "" => None,
+        "/" => Some("index.html"),
+        rest => Some(rest.strip_prefix('/')?),
+    };
+    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        let problem = Problem::new(Code::MethodNotAllowed, "console files are read-only: use GET");
+        return Some(Err(
+            problem.with_header(header::ALLOW, HeaderValue::from_static("GET, HEAD"))
+        ));
+    }
+    if !request.body().is_end_stream() {
+        return Some(Err(Problem::invalid(
+            "a request for a console file cannot have a body",
+        )));
+    }
+    let Some(name) = name else {
+        return Some(Ok(redirect()));
+    };
+    Some(match ASSETS.iter().find(|asset| asset.name == name) {
+        Some(asset) => Ok(asset.respond(request)),
+        None => Err(Problem::not_found("the console has no such file: open /console/")),
+    })
+}
+
+/// Adds the trailing slash. The location has no scheme or host, so it is valid behind a proxy.
+fn redirect() -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::FOUND;
+    response
+        .headers_mut()
+        .insert(header::LOCATION, HeaderValue::from_static("/console/"));
+    response
+}

@@ -1,0 +1,100 @@
+//! The console's cookies, which contain encrypted tickets, and their CSRF protection.
+
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, header};
+
+use crate::api::problem::{Code, Problem};
+use crate::api::server::Encrypted;
+use crate::auth::AuthKey;
+use crate::auth::session::Ticket;
+
+/// Maximum size of a value. Browsers silently discard cookies of more than 4096 bytes.
+const VALUE_BYTES_MAX: usize = 4000;
+/// Maximum number of cookies with the same name that are decrypted for one request.
+const CANDIDATES_MAX: usize = 4;
+
+pub(super) struct Cookie {
+    name: &'static str,
+    path: &'static str,
+    /// Whether the cookie is accepted only in requests from the node's own origin.
+    is_strict: bool,
+}
+
+pub(super) const SESSION: Cookie = Cookie {
+    name: "atoll_session",
+    path: "/v1",
+    is_strict: true,
+};
+pub(super) const REFRESH: Cookie = Cookie {
+    name: "atoll_refresh",
+    path: "/v1/auth",
+    is_strict: true,
+};
+/// A sign-in in progress. Must accompany the redirect from the identity provider.
+pub(super) const LOGIN: Cookie = Cookie {
+    name: "atoll_login",
+    path: "/v1/auth",
+    is_strict: false,
+};
+
+impl Cookie {
+    /// Returns the cookie's ticket. Ignores values that cannot be decrypted, because browsers also
+    /// send the cookies of other clusters on the same host.
+    pub(super) fn read<T: Ticket>(&self, auth_key: &AuthKey, headers: &HeaderMap) -> Option<T> {
+        // `SameSite` alone would trust other ports and sibling domains.
+        let is_foreign = |site: &HeaderValue| site != "same-origin" && site != "none";
+        if self.is_strict && headers.get("sec-fetch-site").is_some_and(is_foreign) {
+            return None;
+        }
+        let lines = headers.get_all(header::COOKIE).iter();
+        let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        let values = pairs.filter_map(|pair| {
+            std::str::from_utf8(pair)
+                .ok()?
+                .trim()
+                .strip_prefix(self.name)?
+                .strip_prefix('=')
+        });
+        values
+            .take(CANDIDATES_MAX)
+            .find_map(|value| T::open(auth_key, value))
+    }
+
+    /// Sets the cookie until the browser is closed. Clears it if `ticket` is absent or too large.
+    pub(super) fn write(&self, request: &Parts, response: &mut HeaderMap, ticket: Option<&str>) {
+        let ticket = ticket.filter(|ticket| ticket.len() <= VALUE_BYTES_MAX);
+        let text = format!(
+            "{}={}; Path={}; HttpOnly; SameSite={}{}{}",
+            self.name,
+            ticket.unwrap_or_default(),
+            self.path,
+            if self.is_strict { "Strict" } else { "Lax" },
+            if is_https(request) { "; Secure" } else { "" },
+            if ticket.is_none() { "; Max-Age=0" } else { "" },
+        );
+        response.append(
+            header::SET_COOKIE,
+            HeaderValue::try_from(text).expect("tickets are Base64"),
+        );
+    }
+}
+
+/// Returns whether the browser uses HTTPS. The proxy need not be trusted, because a forged header
+/// affects only the sender's own sign-in.
+pub(super) fn is_https(request: &Parts) -> bool {
+    request.extensions.get::<Encrypted>().is_some()
+        || request
+            .headers
+            .get("x-forwarded-proto")
+            .is_some_and(|scheme| scheme == "https")
+}
+
+/// Requires a custom header. Pages from other origins can send it only after a CORS preflight,
+/// which the HTTP port never approves.
+pub(super) fn require_csrf_header(headers: &HeaderMap) -> Result<(), Problem> {
+    if headers.contains_key("atoll-csrf") {
+        return Ok(());
+    }
+    let detail = "this request may be a cross-site forgery: send the header `Atoll-Csrf: 1`";
+    Err(Problem::new(Code::Forbidden, detail))
+}

@@ -1,0 +1,226 @@
+//! Verifies bearer tokens and session cookies. Errors never echo the supplied credentials.
+//!
+//! A bearer token is an access key (`ID.SECRET`), an operator login, a session from `atoll login`
+//! (`session.TICKET`), or a JWT from an identity provider.
+
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, header};
+
+use crate::api::access::{self, CREDENTIALS_HINT, Caller};
+use crate::api::problem::{Code, Problem};
+use crate::api::state::Security;
+use crate::api::{cookies, headers};
+use crate::auth::AuthKey;
+use crate::auth::oidc::OidcError;
+use crate::auth::session::{Parent, Session, Ticket as _};
+use crate::catalog::access::KeyHolder;
+use crate::model::access::{AccessKeyId, Grant, Principal, Role};
+use crate::model::rate_limit::RateLimit;
+use crate::ports::clock::Clock as _;
+
+/// The part before the dot in a bearer token that contains a session.
+pub(super) const SESSION_PREFIX: &str = "session";
+
+/// The sender of a request, as recorded in the audit log.
+#[derive(Debug, Clone)]
+pub(crate) struct Identity {
+    pub(crate) principal: Principal,
+    pub(crate) session: Option<Arc<Session>>,
+}
+
+impl Identity {
+    pub(crate) const ANONYMOUS: Self = Self {
+        principal: Principal::Anonymous,
+        session: None,
+    };
+}
+
+/// An authenticated caller whose request has not yet been counted against its rate limits.
+pub(crate) struct Verified {
+    pub(crate) caller: Caller,
+    limit: Option<RateLimit>,
+}
+
+impl Verified {
+    pub(super) fn key(id: AccessKeyId, holder: KeyHolder) -> Self {
+        let caller = Caller {
+            principal: Principal::Key(id),
+            grant: holder.grant,
+            usage: Some(holder.usage),
+            session: None,
+        };
+        Self {
+            caller,
+            limit: holder.limit,
+        }
+    }
+
+    pub(super) fn anonymous(security: &Security, grant: Grant) -> Self {
+        let caller = Caller {
+            principal: Principal::Anonymous,
+            grant,
+            usage: Some(Arc::clone(&security.access.anonymous_usage)),
+            session: None,
+        };
+        Self {
+            caller,
+            limit: security.access.rules.anonymous_limit,
+        }
+    }
+
+    /// Returns a session's current permissions, or `None` if the session has expired or its parent
+    /// is no longer valid.
+    pub(super) fn session(security: &Security, session: &Arc<Session>) -> Option<Self> {
+        let (access, now) = (&security.access, security.clock.now());
+        let (grant, limit) = match &session.parent {
+            _ if session.until <= now => return None,
+            Parent::Key { id, .. } => {
+                let is_parent = |secret: &str| Parent::key(*id, secret) == session.parent;
+                let (holder, secrets) = access.signer(*id, now, is_parent)?;
+                secrets.contains(&true).then_some((holder.grant, holder.limit))?
+            }
+            Parent::Operator => (Grant::for_role(Role::Admin), None),
+            Parent::User(user) => (access.rules.providers.grant_of(user.principal)?, None),
+        };
+        let principal = session.parent.principal();
+        let caller = Caller {
+            principal,
+            grant,
+            usage: access.usage(principal),
+            session: Some(Arc::clone(session)),
+        };
+        Some(Self { caller, limit })
+    }
+
+    /// Counts the request against the caller's rate limits.
+    pub(super) fn admit(self, security: &Security) -> Result<Caller, Problem> {
+        if let Some(usage) = &self.caller.usage {
+            let counted = security.rate_limiter.count_request(self.limit, usage);
+            counted.map_err(access::too_many_requests)?;
+        }
+        Ok(self.caller)
+    }
+}
+
+impl From<OidcError> for Problem {
+    fn from(error: OidcError) -> Self {
+        let detail = error.to_string();
+        match error {
+            OidcError::Invalid(_) | OidcError::Expired | OidcError::Rejected(_) => {
+                Self::unauthenticated(detail)
+            }
+            OidcError::NoRule { .. } => Self::new(Code::Forbidden, detail),
+            OidcError::Unavailable(_) => Self::unavailable(detail),
+        }
+    }
+}
+
+/// Authenticates a request by its `Authorization` header, or else by its session cookie, or else as
+/// anonymous. `writes` is whether the method can modify state.
+pub(super) async fn authenticate(
+    security: &Security,
+    headers: &HeaderMap,
+    writes: bool,
+) -> Result<Verified, Problem> {
+    let authorization = headers::single(headers, &header::AUTHORIZATION)?;
+    // Without `auth.key` the node cannot verify credentials, so they grant no extra access.
+    if let Some(auth_key) = &security.access.rules.auth_key {
+        if let Some(authorization) = authorization {
+            let token = access::bearer(authorization).ok_or_else(|| {
+                Problem::unauthenticated(format!(
+                    "the Authorization header does not contain an access key: {CREDENTIALS_HINT}"
+                ))
+            })?;
+            return verify_token(security, auth_key, token).await;
+        }
+        if let Some(session) = cookies::SESSION.read(auth_key, headers) {
+            if writes {
+                cookies::require_csrf_header(headers)?;
+            }
+            return Box::pin(resume(security, session)).await;
+        }
+    }
+    access::verify_anonymous(security, headers)
+}
+
+/// Verifies a bearer token that has been split at its first dot.
+pub(super) async fn verify_token(
+    security: &Security,
+    auth_key: &AuthKey,
+    (name, secret): (&str, &str),
+) -> Result<Verified, Problem> {
+    let Some(id) = AccessKeyId::parse(name) else {
+        return Box::pin(verify_session_token(security, auth_key, (name, secret))).await;
+    };
+    let lookup = || security.access.authenticate(id, secret, security.clock.now());
+    let holder = find_key(security, id, lookup).await?.ok_or_else(|| {
+        // Do not reveal whether the ID or the secret is wrong.
+        Problem::unauthenticated(
+            "the access key is unknown or no longer valid: check the key (`atoll key list`), or \
+             request another from an admin",
+        )
+    })?;
+    Ok(Verified::key(id, holder))
+}
+
+async fn verify_session_token(
+    security: &Security,
+    auth_key: &AuthKey,
+    (name, secret): (&str, &str),
+) -> Result<Verified, Problem> {
+    let now = security.clock.now();
+    let session = if name == SESSION_PREFIX {
+        Session::open(auth_key, secret).ok_or_else(session_expired)?
+    } else if secret.contains('.') {
+        let token = format!("{name}.{secret}");
+        security.access.rules.providers.authenticate(&token, now).await?
+    } else {
+        let checked = auth_key.check_login(name, secret, now);
+        let until = checked.map_err(|error| Problem::unauthenticated(error.to_string()))?;
+        Session {
+            parent: Parent::Operator,
+            until,
+        }
+    };
+    resume(security, session).await
+}
+
+/// Checks that an authentic session is still valid.
+pub(super) async fn resume(security: &Security, session: Session) -> Result<Verified, Problem> {
+    let session = Arc::new(session);
+    let lookup = || Verified::session(security, &session);
+    let verified = match session.parent.principal() {
+        Principal::Key(id) => find_key(security, id, lookup).await?,
+        _ => lookup(),
+    };
+    verified.ok_or_else(session_expired)
+}
+
+pub(super) fn session_expired() -> Problem {
+    Problem::unauthenticated(
+        "the session has expired or was revoked: sign in again in the console or with `atoll login`",
+    )
+}
+
+/// Finds an access key with `lookup`, waiting briefly in case the key is still being replicated.
+///
+/// # Errors
+/// 503 while the node cannot determine whether keys have been revoked.
+pub(super) async fn find_key<T>(
+    security: &Security,
+    id: AccessKeyId,
+    lookup: impl Fn() -> Option<T>,
+) -> Result<Option<T>, Problem> {
+    if !security.authorizer.can_validate_keys() {
+        return Err(Problem::unavailable(
+            "this node cannot verify the access key because it is still syncing from other \
+             regions, or has received nothing from them for longer than [auth] max_iam_age_ms: \
+             try another region, or log in with auth.key",
+        ));
+    }
+    if let Some(found) = lookup() {
+        return Ok(Some(found));
+    }
+    Ok(Box::pin(access::wait_for_key(security, id, lookup)).await)
+}

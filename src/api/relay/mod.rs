@@ -1,0 +1,139 @@
+//! Executes a request on the node that the `Atoll-Target` header selects (decision 0076).
+//!
+//! The receiving node and the target both authenticate, authorize, admit and audit the request, so
+//! relaying never grants additional access. A request is relayed at most once.
+
+mod dev_cluster;
+mod inbound;
+mod outbound;
+
+#[cfg(test)]
+mod relay_test;
+
+use std::sync::{Arc, OnceLock};
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use bytes::Bytes;
+
+use crate::api::headers;
+use crate::api::problem::Problem;
+use crate::coordinator::relay::{RelayRouter, Target};
+use crate::topology::peer_node::PeerNode;
+use crate::wire::relay::RelayedHeaders;
+
+pub use dev_cluster::DevCluster;
+pub(super) use outbound::forward;
+
+static ATOLL_TARGET: HeaderName = HeaderName::from_static("atoll-target");
+
+/// Request extension that identifies the node that relayed the request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RelayedBy(pub(super) PeerNode);
+
+/// A node's routes to the targets of relayed requests.
+pub(crate) struct Relay {
+    pub(super) router: Arc<RelayRouter>,
+    dev_cluster: OnceLock<DevCluster>,
+}
+
+impl Relay {
+    pub(crate) fn new(router: Arc<RelayRouter>) -> Self {
+        Self {
+            router,
+            dev_cluster: OnceLock::new(),
+        }
+    }
+
+    fn local(&self) -> PeerNode {
+        let identity = &self.router.identity;
+        PeerNode {
+            region: identity.region,
+            node: identity.node,
+        }
+    }
+
+    pub(super) fn is_dev(&self) -> bool {
+        self.dev_cluster.get().is_some()
+    }
+
+    /// Returns whether requests can currently be executed on `target`.
+    pub(super) fn can_reach(&self, target: Target) -> bool {
+        target.matches(self.local())
+            || self
+                .dev_cluster
+                .get()
+                .is_some_and(|nodes| nodes.find(target).is_some())
+            || self.router.connection(target).is_ok()
+    }
+
+    /// Parses `Atoll-Target`. Returns `None` if the header is absent or matches this node.
+    ///
+    /// # Errors
+    /// 400 if the header is invalid, or if requests for `path` cannot be relayed.
+    pub(super) fn target(&self, path: &str, request: &HeaderMap) -> Result<Option<Target>, Problem> {
+        let Some(value) = headers::single(request, &ATOLL_TARGET)? else {
+            return Ok(None);
+        };
+        let target = headers::text(&ATOLL_TARGET, value)?
+            .parse::<Target>()
+            .map_err(|error| {
+                Problem::invalid(format!(
+                    "the header Atoll-Target must be REGION or REGION/NODE: {error}"
+                ))
+            })?;
+        if target.matches(self.local()) {
+            return Ok(None);
+        }
+        check_path(path).map(|()| Some(target))
+    }
+}
+
+/// Returns whether `Atoll-Target` applies to a path or path template.
+pub(super) fn is_relayable(path: &str) -> bool {
+    let mut segments = path.strip_prefix("/v1/").unwrap_or_default().split('/');
+    match segments.next() {
+        Some("data") => segments.nth(1) != Some("changes"),
+        section => matches!(section, Some("cluster" | "topology")),
+    }
+}
+
+fn check_path(path: &str) -> Result<(), Problem> {
+    if is_relayable(path) {
+        return Ok(());
+    }
+    Err(Problem::invalid(
+        "the header Atoll-Target does not apply to change feeds, objects, sign-in or probes: send \
+         the request directly to an endpoint listed in /v1/topology",
+    ))
+}
+
+/// Returns the encryption context of a request, which prevents a replay to or from another node.
+fn request_context(from: PeerNode, to: PeerNode) -> Vec<u8> {
+    format!("request from {from} to {to}").into_bytes()
+}
+
+/// Returns the encryption context that binds a response to its request.
+fn response_context(sealed_request: &[u8]) -> [u8; 32] {
+    blake3::hash(sealed_request).into()
+}
+
+fn encode_headers(headers: &HeaderMap) -> RelayedHeaders {
+    let pairs = headers.iter();
+    pairs
+        .map(|(name, value)| (name.to_string(), Bytes::copy_from_slice(value.as_bytes())))
+        .collect()
+}
+
+/// Decodes the headers whose names satisfy `keep`. Returns `None` if a header is invalid.
+fn decode_headers(pairs: RelayedHeaders, keep: fn(&str) -> bool) -> Option<HeaderMap> {
+    let mut headers = HeaderMap::new();
+    for (name, value) in pairs {
+        let name = HeaderName::try_from(name).ok()?;
+        if keep(name.as_str()) {
+            headers
+                .try_append(name, HeaderValue::from_maybe_shared(value).ok()?)
+                .ok()?;
+        }
+    }
+    Some(headers)
+}

@@ -1,0 +1,69 @@
+//! `/v1/s3`: the path-style S3 API on the HTTP port, with `/v1` credentials instead of signatures.
+//!
+//! Responses share the console's origin, so browsers must never render them or expose them to other
+//! origins.
+
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderValue, Method, Uri, header};
+use s3s::{S3Error, S3Result};
+
+use crate::api::credentials;
+use crate::api::s3::call::Call;
+use crate::api::s3::errors::invalid_request;
+use crate::api::s3::{S3Port, forms, guard, sts};
+
+/// Request extension with the original headers of a gateway request.
+#[derive(Clone)]
+pub(super) struct Gateway(HeaderMap);
+
+/// Converts a request for `/v1/s3/…` to an unsigned S3 request. Returns other requests unchanged.
+pub(crate) fn route(mut request: Request) -> Request {
+    let target = request
+        .uri()
+        .path_and_query()
+        .and_then(|target| target.as_str().strip_prefix("/v1/s3"));
+    let target =
+        target.filter(|rest| rest.starts_with('/') && request.extensions().get::<S3Port>().is_none());
+    if let Some(uri) = target.and_then(|target| target.parse::<Uri>().ok()) {
+        let original = Gateway(request.headers().clone());
+        *request.uri_mut() = uri;
+        request.headers_mut().remove(header::AUTHORIZATION);
+        request.extensions_mut().insert(original);
+        request.extensions_mut().insert(S3Port);
+    }
+    request
+}
+
+impl Gateway {
+    /// Authenticates the request, and rejects requests that carry other credentials.
+    pub(super) async fn authenticate(&self, call: &Call) -> S3Result<()> {
+        let head = &call.head;
+        if head.method == Method::OPTIONS
+            || forms::is_form(head)
+            || sts::is_sts_request(call)
+            || guard::parameter(head, "X-Amz-Signature").is_some()
+        {
+            let detail = "/v1/s3 does not support CORS, forms, STS or presigned URLs: use the S3 port";
+            return Err(invalid_request(detail));
+        }
+        let verified = credentials::authenticate(&call.api.security, &self.0, !head.method.is_safe()).await;
+        call.signer.lock().holder = Some(verified.map_err(|problem| {
+            let (status, mut error) = (problem.code().status(), S3Error::from(problem));
+            error.set_status_code(status);
+            error
+        })?);
+        Ok(())
+    }
+}
+
+/// Overrides the response headers that an uploader could use to have content rendered or cached.
+pub(super) fn confine(headers: &mut HeaderMap) {
+    for (name, value) in [
+        ("cache-control", "no-store"),
+        ("content-disposition", "attachment"),
+        ("content-security-policy", "sandbox; default-src 'none'"),
+        ("cross-origin-resource-policy", "same-origin"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+}

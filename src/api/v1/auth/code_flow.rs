@@ -1,0 +1,231 @@
+//! Browser sign-in with an identity provider, for the console and for native clients.
+//!
+//! The provider always redirects to a node. For `atoll login`, the node then forwards the encrypted
+//! code to a loopback port, and the CLI redeems the code with its own PKCE verifier.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{Response, header};
+use axum::response::{IntoResponse as _, Redirect};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::api::credentials::{SESSION_PREFIX, session_expired};
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::v1::auth::request::AuthRequest;
+use crate::api::{body, cookies, responses};
+use crate::auth::oidc::{CodeFlow, OidcError, Refresh, SignedIn, code_challenge};
+use crate::auth::session::Ticket;
+use crate::model::hlc::WallTime;
+use crate::model::ids::ProviderName;
+use crate::ports::clock::format_wall_time;
+
+pub(super) const CALLBACK_PATH: &str = "/v1/auth/callback";
+const CONSOLE_PATH: &str = "/console/";
+/// Time that a user has to authenticate with the provider.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Maximum length of `return_to`, which must fit in a cookie.
+const RETURN_PATH_BYTES_MAX: usize = 2048;
+
+/// The recipient of a sign-in's result.
+#[derive(Clone, Serialize, Deserialize)]
+enum Destination {
+    Console { path: String },
+    Loopback { port: u16, challenge: String },
+}
+
+impl Destination {
+    /// Reads the destination from the query. An invalid path is replaced by the console's start
+    /// page, so the endpoint is not an open redirector.
+    fn requested(request: &AuthRequest<'_>) -> Self {
+        let port = request.parameter("port").and_then(|port| port.parse().ok());
+        if let Some((port, challenge)) = port.zip(request.parameter("code_challenge")) {
+            return Self::Loopback { port, challenge };
+        }
+        let path = request.parameter("return_to").filter(|path| {
+            path.starts_with(CONSOLE_PATH)
+                && path.len() <= RETURN_PATH_BYTES_MAX
+                && path.bytes().all(|byte| byte.is_ascii_graphic())
+        });
+        Self::Console {
+            path: path.unwrap_or_else(|| CONSOLE_PATH.to_owned()),
+        }
+    }
+
+    /// Redirects to the destination's start page with one query parameter.
+    fn report(&self, name: &str, value: &str) -> Response<Body> {
+        let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
+        let start = match self {
+            Self::Console { .. } => format!("{CONSOLE_PATH}?"),
+            Self::Loopback { port, challenge } => {
+                format!("http://127.0.0.1:{port}/?state={}&", encode(challenge))
+            }
+        };
+        Redirect::to(&format!("{start}{name}={}", encode(value))).into_response()
+    }
+
+    fn fail(&self, problem: &Problem) -> Response<Body> {
+        self.report("login_error", problem.detail())
+    }
+}
+
+/// A sign-in in progress, which a cookie binds to the browser that started it.
+#[derive(Serialize, Deserialize)]
+struct Login {
+    provider: ProviderName,
+    flow: CodeFlow,
+    destination: Destination,
+    until: WallTime,
+}
+
+impl Ticket for Login {
+    const PURPOSE: &'static str = "login";
+}
+
+/// A sign-in for which the provider has issued an authorization code.
+#[derive(Serialize, Deserialize)]
+struct Approved {
+    login: Login,
+    code: String,
+}
+
+impl Ticket for Approved {
+    const PURPOSE: &'static str = "code";
+}
+
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(tag = "grant_type", rename_all = "snake_case")]
+pub(crate) enum TokenRequest {
+    AuthorizationCode { code: String, code_verifier: String },
+    RefreshToken { refresh_token: String },
+}
+
+#[derive(Serialize, Deserialize, ToSchema)]
+pub(crate) struct Tokens {
+    /// A bearer token for `/v1`, valid on all nodes.
+    pub(crate) access_token: String,
+    /// Expiry time of the access token (RFC 3339).
+    pub(crate) expires_at: String,
+    /// Null if the provider issued no refresh token.
+    pub(crate) refresh_token: Option<String>,
+    /// Number of seconds after which the client should use the refresh token.
+    pub(crate) refresh_in: u64,
+}
+
+pub(super) async fn login(request: &AuthRequest<'_>) -> HttpResult {
+    let destination = Destination::requested(request);
+    let result = start(request, destination.clone()).await;
+    Ok(result.unwrap_or_else(|problem| destination.fail(&problem)))
+}
+
+async fn start(request: &AuthRequest<'_>, destination: Destination) -> HttpResult {
+    let provider = request.provider(&request.parameter("provider").unwrap_or_default())?;
+    // A forged `Host` is harmless, because the provider accepts only registered redirect URIs.
+    let host = request.parts.headers.get(header::HOST);
+    let host = host.and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let scheme = if cookies::is_https(request.parts) {
+        "https"
+    } else {
+        "http"
+    };
+    let (flow, url) = provider
+        .start_flow(format!("{scheme}://{host}{CALLBACK_PATH}"))
+        .await?;
+    let login = Login {
+        provider: provider.config.name,
+        flow,
+        destination,
+        until: request.now().plus(LOGIN_TIMEOUT),
+    };
+    let (ticket, mut response) = (
+        login.seal(request.auth_key()?),
+        Redirect::to(url.as_str()).into_response(),
+    );
+    cookies::LOGIN.write(request.parts, response.headers_mut(), Some(&ticket));
+    Ok(response)
+}
+
+pub(super) async fn callback(request: &AuthRequest<'_>) -> HttpResult {
+    let login = cookies::LOGIN.read::<Login>(request.auth_key()?, &request.parts.headers);
+    let Some(login) = login.filter(|login| request.parameter("state").as_ref() == Some(&login.flow.state))
+    else {
+        let console = Destination::Console { path: String::new() };
+        return Ok(console.fail(&unknown_login()));
+    };
+    let destination = login.destination.clone();
+    let mut response = finish(request, login)
+        .await
+        .unwrap_or_else(|problem| destination.fail(&problem));
+    cookies::LOGIN.write(request.parts, response.headers_mut(), None);
+    Ok(response)
+}
+
+async fn finish(request: &AuthRequest<'_>, login: Login) -> HttpResult {
+    let issuer = &request.provider(login.provider.as_str())?.config.issuer;
+    // Prevents a code from being sent to the wrong provider (RFC 9207).
+    if request
+        .parameter("iss")
+        .is_some_and(|reported| reported != *issuer)
+    {
+        return Err(unknown_login());
+    }
+    let denied = || OidcError::Rejected(request.parameter("error").unwrap_or_default());
+    let approved = Approved {
+        login,
+        code: request.parameter("code").ok_or_else(denied)?,
+    };
+    let destination = &approved.login.destination;
+    let Destination::Console { path } = destination else {
+        return Ok(destination.report("code", &approved.seal(request.auth_key()?)));
+    };
+    let signed_in = redeem(request, &approved).await?;
+    let mut response = Redirect::to(path).into_response();
+    request.set_cookies(response.headers_mut(), Some(&signed_in));
+    Ok(response)
+}
+
+async fn redeem(request: &AuthRequest<'_>, Approved { login, code }: &Approved) -> Result<SignedIn, Problem> {
+    let (name, now) = (login.provider.as_str(), request.now());
+    let exchange = async {
+        if login.until <= now {
+            return Err(unknown_login());
+        }
+        Ok(request
+            .provider(name)?
+            .finish_flow(&login.flow, code, now)
+            .await?)
+    };
+    Ok(request.attempt((name, None), Box::pin(exchange)).await?.0)
+}
+
+pub(super) async fn token(request: &AuthRequest<'_>) -> HttpResult {
+    let auth_key = request.auth_key()?;
+    let grant: TokenRequest = body::parse_object(&request.body)?;
+    let SignedIn { session, refresh } = match grant {
+        TokenRequest::AuthorizationCode { code, code_verifier } => {
+            let approved = Approved::open(auth_key, &code).ok_or_else(unknown_login)?;
+            match &approved.login.destination {
+                Destination::Loopback { challenge, .. } if *challenge == code_challenge(&code_verifier) => {
+                    redeem(request, &approved).await?
+                }
+                _ => return Err(unknown_login()),
+            }
+        }
+        TokenRequest::RefreshToken { refresh_token } => {
+            let old = Refresh::open(auth_key, &refresh_token).ok_or_else(session_expired)?;
+            request.refresh(old).await?.0
+        }
+    };
+    Ok(responses::json(&Tokens {
+        access_token: format!("{SESSION_PREFIX}.{}", session.seal(auth_key)),
+        expires_at: format_wall_time(session.until),
+        refresh_token: refresh.as_ref().map(|refresh| refresh.seal(auth_key)),
+        refresh_in: refresh.map_or(0, |refresh| refresh.due.millis_since(request.now()) / 1000),
+    }))
+}
+
+fn unknown_login() -> Problem {
+    Problem::unauthenticated("the sign-in has timed out or was started elsewhere: sign in again")
+}

@@ -1,0 +1,140 @@
+//! `/v1/auth`: sign-in, sessions and presigned links. Nodes store no session state (decision 0077).
+
+mod code_flow;
+mod presign;
+mod request;
+mod sessions;
+#[cfg(test)]
+mod sessions_test;
+#[cfg(test)]
+mod sso_test;
+pub(crate) mod throttle;
+
+use axum::http::request::Parts;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use crate::admission::Admissions;
+use crate::api::body::RequestBody;
+use crate::api::endpoints::Handler::Auth;
+use crate::api::endpoints::Parameter::{Number, Text};
+use crate::api::endpoints::Verb::{Delete, Get, Post};
+use crate::api::endpoints::{Content, Endpoint, json};
+use crate::api::problem::HttpResult;
+use crate::api::{NativeApi, responses};
+use crate::model::access::Role;
+use crate::model::limits::TOKEN_BODY_BYTES_MAX;
+use request::AuthRequest;
+
+pub(crate) use code_flow::{TokenRequest, Tokens};
+pub(crate) use sessions::SignInOptions;
+
+pub(crate) type AuthFn = for<'a> fn(&'a AuthRequest<'a>) -> BoxFuture<'a, HttpResult>;
+
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/auth/providers",
+        "Lists the ways to sign in.",
+        Auth(None, |request| Box::pin(sessions::options(request))),
+    )
+    .responses(200, "The sign-in options", json::<SignInOptions>()),
+    Endpoint::new(
+        Get,
+        "/v1/auth/session",
+        "Describes the caller, and renews a single sign-on cookie if necessary.",
+        Auth(Some(Role::Reader), |request| Box::pin(sessions::get(request))),
+    )
+    .responses(200, "The caller", json::<sessions::SessionInfo>()),
+    Endpoint::new(
+        Post,
+        "/v1/auth/session",
+        "Exchanges an access key or another bearer token for a session cookie.\n\n\
+         The cookie authenticates every `/v1` request. Methods other than GET and HEAD also \
+         require the header `Atoll-Csrf: 1`.",
+        Auth(None, |request| Box::pin(sessions::create(request))),
+    )
+    .headers(&[Text("Atoll-Csrf", "Must be `1`")])
+    .request_body("the key", TOKEN_BODY_BYTES_MAX, json::<sessions::KeySignIn>())
+    .responses(200, "The cookie was set", json::<sessions::SessionInfo>()),
+    Endpoint::new(
+        Delete,
+        "/v1/auth/session",
+        "Clears the session cookies.",
+        Auth(None, |request| Box::pin(sessions::delete(request))),
+    )
+    .responses(204, "The cookies were cleared", Content::Empty),
+    Endpoint::new(
+        Get,
+        "/v1/auth/login",
+        "Starts a sign-in with an identity provider.",
+        Auth(None, |request| Box::pin(code_flow::login(request))),
+    )
+    .query(&[
+        Text("provider", "The name of the provider"),
+        Text("return_to", "The page under `/console/` to open afterward"),
+        Number(
+            "port",
+            "For native clients: the loopback port that receives the code",
+        ),
+        Text(
+            "code_challenge",
+            "For native clients: the S256 challenge (RFC 7636)",
+        ),
+    ])
+    .responses(303, "Redirects to the provider", Content::Empty),
+    Endpoint::new(
+        Get,
+        code_flow::CALLBACK_PATH,
+        "Receives the authorization response of an identity provider.",
+        Auth(None, |request| Box::pin(code_flow::callback(request))),
+    )
+    .responses(
+        303,
+        "Redirects to the console or to the native client",
+        Content::Empty,
+    ),
+    Endpoint::new(
+        Post,
+        "/v1/auth/token",
+        "Exchanges a native client's code or refresh token for a bearer token.",
+        Auth(None, |request| Box::pin(code_flow::token(request))),
+    )
+    .request_body("the request", TOKEN_BODY_BYTES_MAX, json::<TokenRequest>())
+    .responses(200, "The new tokens", json::<Tokens>()),
+    Endpoint::new(
+        Post,
+        "/v1/auth/presign",
+        "Creates a link that downloads an object with the caller's permissions.\n\n\
+         Permissions are checked each time the link is used.",
+        Auth(Some(Role::Reader), |request| Box::pin(presign::create(request))),
+    )
+    .request_body(
+        "the request",
+        TOKEN_BODY_BYTES_MAX,
+        json::<presign::LinkRequest>(),
+    )
+    .responses(200, "The link", json::<presign::PresignedLink>()),
+];
+
+/// Reads the body and runs the handler.
+pub(crate) async fn handle(
+    api: &NativeApi,
+    (endpoint, handler): (&Endpoint, AuthFn),
+    parts: &Parts,
+    body: &mut RequestBody,
+) -> HttpResult {
+    let mut request = AuthRequest {
+        security: &api.security,
+        settings: &api.settings,
+        parts,
+        body: Bytes::new(),
+    };
+    if let Some(payload) = endpoint.payload {
+        // Not charged to a client: the caller is still unknown, and the body limit is below the
+        // limit for a request head.
+        let admission = Admissions::default().admit(0, None)?;
+        request.body = body.read(&admission, payload.label, payload.bytes_max).await?;
+    }
+    handler(&request).await.map(responses::uncached)
+}

@@ -1,0 +1,125 @@
+//! Presigned download links for callers that cannot sign S3 requests, such as the console.
+
+use std::time::{Duration, SystemTime};
+
+use axum::http::header;
+use serde::{Deserialize, Serialize};
+use url::{Position, Url};
+use utoipa::ToSchema;
+
+use crate::api::access::{self, Caller};
+use crate::api::credentials::session_expired;
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::s3::PRESIGNED_SECONDS_MAX;
+use crate::api::v1::auth::request::AuthRequest;
+use crate::api::{body, responses};
+use crate::auth::session::Parent;
+use crate::auth::temporary::{Credentials, TemporaryKey};
+use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET, sigv4};
+use crate::model::access::{AccessKeyId, Principal};
+use crate::model::ids::Namespace;
+use crate::model::limits;
+use crate::ports::clock::format_wall_time;
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LinkRequest {
+    bucket: String,
+    key: String,
+    version_id: Option<String>,
+    /// Lifetime of the link. Capped at seven days for access keys, and otherwise at 12 hours.
+    seconds: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct PresignedLink {
+    url: String,
+    /// Expiry time (RFC 3339).
+    expires_at: String,
+}
+
+pub(super) async fn create(request: &AuthRequest<'_>) -> HttpResult {
+    let caller = request.authenticate().await?.admit(request.security)?;
+    let LinkRequest {
+        bucket,
+        key,
+        version_id,
+        seconds,
+    } = body::parse_object(&request.body)?;
+    Namespace::new(None, &bucket).map_err(|error| Problem::invalid(error.to_string()))?;
+    // A link without a key would list the bucket.
+    if key.is_empty() || seconds == 0 {
+        return Err(Problem::invalid(
+            "a link requires an object key and at least one second",
+        ));
+    }
+    let base = request
+        .settings
+        .s3_url
+        .as_deref()
+        .and_then(|url| Url::parse(url).ok());
+    let base =
+        base.ok_or_else(|| Problem::invalid("this node does not serve S3: set `s3` for it in regions.toml"))?;
+    let (Credentials { id, secret, token }, seconds) = signing_key(request, &caller, seconds)?;
+    let (expires, version_id) = (seconds.to_string(), version_id.unwrap_or_default());
+    let mut parameters = vec![
+        ("X-Amz-Expires", expires.as_str()),
+        ("X-Amz-Security-Token", token.as_str()),
+        ("versionId", version_id.as_str()),
+    ];
+    parameters.retain(|(_, value)| !value.is_empty());
+    // Like a browser's `Host` header, the parsed URL omits a default port.
+    let object = (base.authority(), bucket.as_str(), key.as_str());
+    let target = sigv4::presign(object, &parameters, (&id, &secret), SystemTime::now());
+    let resource = format!("{bucket}/{}", key.replace('%', "%25").replace('/', "%2F"));
+    request
+        .audit(("auth.presign", &resource), Ok(&caller), None)
+        .await;
+    Ok(responses::json(&PresignedLink {
+        url: format!("{}{target}", &base[..Position::BeforePath]),
+        expires_at: format_wall_time(request.now().plus(Duration::from_secs(seconds))),
+    }))
+}
+
+/// Returns the credentials that sign a link, and the link's lifetime in seconds.
+fn signing_key(
+    request: &AuthRequest<'_>,
+    caller: &Caller,
+    seconds: u64,
+) -> Result<(Credentials, u64), Problem> {
+    let (id, secret) = match (caller.principal, request.auth_key().ok()) {
+        (_, None) => (ANONYMOUS_ID.to_owned(), ANONYMOUS_SECRET.to_owned()),
+        (Principal::Key(id), _) => (
+            id.to_string(),
+            secret_in_use(request, caller, id).ok_or_else(session_expired)?,
+        ),
+        (_, auth_key) => {
+            let seconds = seconds.min(limits::TEMPORARY_CREDENTIALS_SECONDS_MAX);
+            let temporary = TemporaryKey {
+                parent: caller.session.as_ref().map(|session| session.parent.clone()),
+                session: "presigned-link".to_owned(),
+                until: request.now().plus(Duration::from_secs(seconds)),
+                policy: None,
+            };
+            return Ok((temporary.issue(auth_key), seconds));
+        }
+    };
+    let token = String::new();
+    Ok((
+        Credentials { id, secret, token },
+        seconds.min(PRESIGNED_SECONDS_MAX.into()),
+    ))
+}
+
+/// Returns the secret with which the caller authenticated. A link signed with a newer secret would
+/// survive the rotation of a stolen secret.
+fn secret_in_use(request: &AuthRequest<'_>, caller: &Caller, id: AccessKeyId) -> Option<String> {
+    let Some(session) = &caller.session else {
+        let (_, secret) = access::bearer(request.parts.headers.get(header::AUTHORIZATION)?)?;
+        return Some(secret.to_owned());
+    };
+    let (_, secrets) = request.security.access.signer(id, request.now(), str::to_owned)?;
+    secrets
+        .into_iter()
+        .find(|secret| Parent::key(id, secret) == session.parent)
+}

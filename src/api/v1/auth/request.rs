@@ -1,0 +1,152 @@
+//! The request type of the `/v1/auth` handlers, with their shared throttling and audit logging.
+
+use std::net::IpAddr;
+
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, StatusCode, header};
+use bytes::Bytes;
+
+use crate::api::access::{self, Caller};
+use crate::api::audit::AuditedRequest;
+use crate::api::cookies;
+use crate::api::credentials::{self, Identity, Verified};
+use crate::api::problem::{Code, Problem};
+use crate::api::state::{ApiSettings, Security};
+use crate::auth::AuthKey;
+use crate::auth::audit::Call;
+use crate::auth::oidc::{Provider, Refresh, SignedIn};
+use crate::auth::session::Ticket as _;
+use crate::model::access::Role;
+use crate::model::hlc::WallTime;
+use crate::model::network::network_of;
+use crate::ports::clock::Clock as _;
+
+/// A routed request that has not been authenticated.
+pub(crate) struct AuthRequest<'a> {
+    pub(super) security: &'a Security,
+    pub(super) settings: &'a ApiSettings,
+    pub(super) parts: &'a Parts,
+    pub(super) body: Bytes,
+}
+
+impl AuthRequest<'_> {
+    pub(super) fn now(&self) -> WallTime {
+        self.security.clock.now()
+    }
+
+    pub(super) fn auth_key(&self) -> Result<&AuthKey, Problem> {
+        self.security.access.rules.auth_key.as_deref().ok_or_else(|| {
+            Problem::invalid("sign-in requires auth.key, which this node does not have: run `atoll key init`")
+        })
+    }
+
+    /// Returns a query parameter. Unknown parameters are allowed, because providers add their own.
+    pub(super) fn parameter(&self, name: &str) -> Option<String> {
+        let mut pairs = form_urlencoded::parse(self.parts.uri.query()?.as_bytes());
+        pairs
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.into_owned())
+    }
+
+    pub(super) fn provider(&self, name: &str) -> Result<&Provider, Problem> {
+        let mut providers = self.security.access.rules.providers.interactive();
+        providers
+            .find(|provider| provider.config.name.as_str() == name)
+            .ok_or_else(|| {
+                Problem::unauthenticated("the identity provider is not configured: choose another provider")
+            })
+    }
+
+    /// Authenticates the caller. Only rejected bearer tokens are audited, because a console that is
+    /// signed out keeps polling.
+    pub(super) async fn authenticate(&self) -> Result<Verified, Problem> {
+        let (headers, writes) = (&self.parts.headers, !self.parts.method.is_safe());
+        let result = credentials::authenticate(self.security, headers, writes).await;
+        if let (Err(problem), Some(authorization)) = (&result, headers.get(header::AUTHORIZATION)) {
+            let claimed_key = access::bearer(authorization).map(|(id, _)| id);
+            self.audit(("auth.authenticate", ""), Err(problem), claimed_key)
+                .await;
+        }
+        result
+    }
+
+    /// Runs a sign-in attempt, subject to throttling, and records the outcome in the audit log.
+    /// `resource` is the name of the provider, if any.
+    pub(super) async fn attempt(
+        &self,
+        (resource, claimed_key): (&str, Option<&str>),
+        sign_in: impl Future<Output = Result<SignedIn, Problem>>,
+    ) -> Result<(SignedIn, Caller), Problem> {
+        let security = self.security;
+        let address = self.parts.extensions.get::<IpAddr>().copied().map(network_of);
+        let throttled = async {
+            if let Some(wait) = security.sign_ins.charge(address, security.clock.tick()) {
+                let seconds = wait.as_secs() + 1;
+                let detail = format!("too many failed sign-ins from your address: retry in {seconds} s");
+                return Err(Problem::new(Code::TooManyRequests, detail).retry_after(seconds));
+            }
+            let signed_in = sign_in.await?;
+            let verified = credentials::resume(security, signed_in.session.clone()).await?;
+            security.sign_ins.refund(address);
+            Ok((signed_in, verified.caller))
+        };
+        let result = Box::pin(throttled).await;
+        let outcome = result.as_ref().map(|(_, caller)| caller);
+        self.audit(("auth.login", resource), outcome, claimed_key).await;
+        result
+    }
+
+    /// Renews a session with its provider.
+    pub(super) async fn refresh(&self, old: Refresh) -> Result<(SignedIn, Verified), Problem> {
+        let provider = self.provider(old.user.provider.as_str())?;
+        let signed_in = Box::pin(provider.refresh(old, self.now())).await?;
+        let verified = credentials::resume(self.security, signed_in.session.clone()).await?;
+        Ok((signed_in, verified))
+    }
+
+    /// Replaces both session cookies, or clears them if `signed_in` is `None`.
+    pub(super) fn set_cookies(&self, response: &mut HeaderMap, signed_in: Option<&SignedIn>) {
+        let sealing = signed_in.zip(self.auth_key().ok());
+        let session = sealing.map(|(signed_in, key)| signed_in.session.seal(key));
+        let refresh = sealing.and_then(|(signed_in, key)| Some(signed_in.refresh.as_ref()?.seal(key)));
+        cookies::SESSION.write(self.parts, response, session.as_deref());
+        cookies::REFRESH.write(self.parts, response, refresh.as_deref());
+    }
+
+    /// Records a security event in the audit log.
+    pub(super) async fn audit(
+        &self,
+        (action, resource): (&str, &str),
+        outcome: Result<&Caller, &Problem>,
+        claimed_key: Option<&str>,
+    ) {
+        let security = self.security;
+        let (identity, status) = match outcome {
+            Ok(caller) => (caller.identity(), StatusCode::OK),
+            Err(problem) => (Identity::ANONYMOUS, problem.code().status()),
+        };
+        let reason = outcome
+            .err()
+            .map(|problem| ("reason".to_owned(), problem.detail().to_owned()));
+        let describe = || Call {
+            action: action.to_owned(),
+            resource: resource.to_owned(),
+            parameters: reason.into_iter().collect(),
+            ..Call::default()
+        };
+        let audited = AuditedRequest::new(
+            security,
+            self.parts,
+            &identity,
+            (Role::Reader, false),
+            true,
+            describe,
+        );
+        if let Some(mut audited) = audited {
+            if let (Err(_), Some(id)) = (outcome, claimed_key) {
+                audited.set_claimed_key(security, id);
+            }
+            Box::pin(audited.end(security, status, None)).await;
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Cookie sessions: sign-in with an access key, inspection, renewal and sign-out.
+
+use std::time::Duration;
+
+use axum::http::{HeaderMap, header};
+use axum::response::IntoResponse as _;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::api::access::Caller;
+use crate::api::credentials::{self, Verified};
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::v1::auth::request::AuthRequest;
+use crate::api::{body, cookies, responses};
+use crate::auth::oidc::{Refresh, SignedIn};
+use crate::auth::session::{Parent, Session};
+use crate::model::access::{Principal, Resource, Role};
+use crate::model::limits;
+use crate::ports::clock::format_wall_time;
+
+#[derive(Serialize, Deserialize, ToSchema)]
+pub(crate) struct SignInOptions {
+    pub(crate) providers: Vec<SignInProvider>,
+    /// Whether the node can verify access keys.
+    access_keys: bool,
+    /// Whether `GET /v1/auth/session` would succeed.
+    signed_in: bool,
+}
+
+#[derive(Serialize, Deserialize, ToSchema)]
+pub(crate) struct SignInProvider {
+    pub(crate) name: String,
+    display_name: String,
+}
+
+#[derive(Deserialize, ToSchema)]
+pub(super) struct KeySignIn {
+    /// An access key (`ID.SECRET`), or any other bearer token.
+    key: String,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct SessionInfo {
+    /// `anonymous`, `access_key`, `operator` or `oidc`.
+    kind: &'static str,
+    /// The ID of the access key or user, as used in policies and in the audit log.
+    id: Option<String>,
+    name: String,
+    provider: Option<String>,
+    role: &'static str,
+    tenant: Option<String>,
+    /// Null if the role applies to all namespaces.
+    namespaces: Option<Vec<String>>,
+    has_policy: bool,
+    is_cluster_admin: bool,
+    /// Whether the admin role is withheld until the user signs in with multi-factor authentication.
+    needs_mfa: bool,
+    /// Expiry time of the session or token (RFC 3339).
+    expires_at: Option<String>,
+}
+
+fn describe(request: &AuthRequest<'_>, caller: &Caller) -> SessionInfo {
+    let (access, grant, session) = (&request.security.access, &caller.grant, caller.session.as_deref());
+    let user = session.and_then(Session::user);
+    let (kind, name) = match caller.principal {
+        Principal::Key(id) => ("access_key", access.name_of(id).map(|(name, _)| name)),
+        Principal::User(_) => ("oidc", user.map(|user| user.name.clone())),
+        Principal::Operator => ("operator", None),
+        Principal::Anonymous | Principal::Store => ("anonymous", None),
+    };
+    let namespaces = grant.namespaces.as_ref().map(|namespaces| {
+        let names = namespaces.iter().filter_map(|namespace| grant.name_of(namespace));
+        names.map(str::to_owned).collect()
+    });
+    SessionInfo {
+        kind,
+        id: caller.principal.username(),
+        name: name.unwrap_or_else(|| kind.to_owned()),
+        provider: user.map(|user| user.provider.to_string()),
+        role: grant.role.name(),
+        tenant: grant.tenant.map(|tenant| tenant.to_string()),
+        namespaces,
+        has_policy: !grant.policies.is_empty(),
+        is_cluster_admin: grant.allows(Role::Admin, Resource::Cluster),
+        needs_mfa: user.is_some_and(|user| access.rules.providers.needs_mfa(user.principal)),
+        expires_at: session.map(|session| format_wall_time(session.until)),
+    }
+}
+
+/// Authenticates the caller after renewing its cookies, if they are due.
+///
+/// A failed refresh changes nothing. The provider may be down, or another browser tab may just have
+/// used the same single-use refresh token.
+async fn renew(request: &AuthRequest<'_>, response: &mut HeaderMap) -> Result<Verified, Problem> {
+    let headers = &request.parts.headers;
+    let auth_key = request
+        .auth_key()
+        .ok()
+        .filter(|_| !headers.contains_key(header::AUTHORIZATION));
+    let old = auth_key.and_then(|auth_key| cookies::REFRESH.read::<Refresh>(auth_key, headers));
+    if let Some(old) = old.filter(|old| old.due <= request.now())
+        && let Ok((signed_in, verified)) = request.refresh(old).await
+    {
+        request.set_cookies(response, Some(&signed_in));
+        return Ok(verified);
+    }
+    request.authenticate().await
+}
+
+pub(super) async fn options(request: &AuthRequest<'_>) -> HttpResult {
+    let (rules, mut headers) = (&request.security.access.rules, HeaderMap::new());
+    let signed_in = renew(request, &mut headers).await.is_ok();
+    let providers = rules.providers.interactive().map(|provider| SignInProvider {
+        name: provider.config.name.to_string(),
+        display_name: provider.config.display_name.clone(),
+    });
+    let options = SignInOptions {
+        providers: providers.collect(),
+        access_keys: rules.auth_key.is_some(),
+        signed_in,
+    };
+    Ok((headers, responses::json(&options)).into_response())
+}
+
+pub(super) async fn get(request: &AuthRequest<'_>) -> HttpResult {
+    let mut headers = HeaderMap::new();
+    let verified = renew(request, &mut headers).await?;
+    Ok((headers, responses::json(&describe(request, &verified.caller))).into_response())
+}
+
+pub(super) async fn create(request: &AuthRequest<'_>) -> HttpResult {
+    let KeySignIn { key } = body::parse_object(&request.body)?;
+    // Otherwise another site could sign the user in to an attacker's account.
+    cookies::require_csrf_header(&request.parts.headers)?;
+    let token = key.trim().split_once('.');
+    let claimed_key = token.map(|(id, _)| id);
+    let (signed_in, caller) = request
+        .attempt(("", claimed_key), sign_in(request, token))
+        .await?;
+    let mut response = responses::json(&describe(request, &caller));
+    request.set_cookies(response.headers_mut(), Some(&signed_in));
+    Ok(response)
+}
+
+async fn sign_in(request: &AuthRequest<'_>, token: Option<(&str, &str)>) -> Result<SignedIn, Problem> {
+    let token = token
+        .ok_or_else(|| Problem::unauthenticated("the access key is malformed: enter it as ID.SECRET"))?;
+    let caller = credentials::verify_token(request.security, request.auth_key()?, token)
+        .await?
+        .caller;
+    let latest = request.now().plus(Duration::from_secs(limits::LOGIN_SECONDS));
+    let (parent, until) = match (caller.session, caller.principal) {
+        (Some(session), _) => (session.parent.clone(), session.until.min(latest)),
+        (None, Principal::Key(id)) => (Parent::key(id, token.1), latest),
+        (None, _) => return Err(Problem::internal()),
+    };
+    Ok(SignedIn {
+        session: Session { parent, until },
+        refresh: None,
+    })
+}
+
+/// Needs no CSRF header, because a cross-origin DELETE always requires a CORS preflight.
+pub(super) async fn delete(request: &AuthRequest<'_>) -> HttpResult {
+    let mut response = responses::no_content();
+    request.set_cookies(response.headers_mut(), None);
+    Ok(response)
+}

@@ -1,0 +1,65 @@
+//! The endpoint that lists the cluster's regions for the console and client libraries.
+
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::api::endpoints::{Endpoint, Handler, Verb, json};
+use crate::api::problem::HttpResult;
+use crate::api::responses;
+use crate::api::state::DataApi;
+use crate::coordinator::relay::Target;
+use crate::model::ids::RegionId;
+
+pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+    Verb::Get,
+    "/v1/topology",
+    "Identifies this node, and lists the cluster's regions with their endpoints.",
+    Handler::Namespaces("topology.get", |api, _| Box::pin(get(api))),
+)
+.responses(200, "The regions", json::<Topology>())];
+
+/// The responding node and the regions of its cluster.
+#[derive(Debug, Serialize, ToSchema)]
+struct Topology {
+    cluster: String,
+    region: String,
+    node: String,
+    /// Software version of the node.
+    version: &'static str,
+    /// Whether the cluster runs under `atoll dev`.
+    dev: bool,
+    /// This region and the regions that it replicates with, sorted by name.
+    regions: Vec<TopologyRegion>,
+}
+
+/// A region, as seen by the responding node.
+#[derive(Debug, Serialize, ToSchema)]
+struct TopologyRegion {
+    region: String,
+    /// Whether the responding node can relay requests to the region (`Atoll-Target`).
+    reachable: bool,
+    /// URLs of the region's nodes in regions.toml. They may be unreachable from the client.
+    endpoints: Vec<String>,
+}
+
+async fn get(api: &DataApi) -> HttpResult {
+    let peers = api.relay.router.peers.iter().map(|peer| peer.region());
+    let mut regions: Vec<_> = peers.chain([api.identity.region]).collect();
+    regions.sort_unstable();
+    let describe = |region: RegionId| {
+        let nodes = api.settings.node_urls.iter().filter(|(id, _)| *id == region);
+        TopologyRegion {
+            region: region.to_string(),
+            reachable: api.relay.can_reach(Target { region, node: None }),
+            endpoints: nodes.map(|(_, url)| url.clone()).collect(),
+        }
+    };
+    Ok(responses::uncached(responses::json(&Topology {
+        cluster: api.identity.cluster.to_string(),
+        region: api.identity.region.to_string(),
+        node: api.identity.node.to_string(),
+        version: env!("CARGO_PKG_VERSION"),
+        dev: api.relay.is_dev(),
+        regions: regions.into_iter().map(describe).collect(),
+    })))
+}

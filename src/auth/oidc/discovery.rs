@@ -1,0 +1,135 @@
+//! A cache of one provider's endpoints and signing keys.
+//!
+//! The cache is also saved on disk, so a node that restarts during an outage of the provider can
+//! still verify tokens.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+use crate::auth::oidc::http::{self, BoxError};
+use crate::config::oidc::OidcConfig;
+use crate::model::ids::ProviderName;
+use crate::transport::certificates::{Overwrite, write_atomic};
+
+/// Minimum interval between fetches. Anyone can trigger a fetch with a forged token.
+const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// The relevant fields of a discovery document, and the keys from its `jwks_uri`. Issuers of
+/// workload tokens omit the endpoints.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Metadata {
+    issuer: String,
+    jwks_uri: String,
+    pub(super) authorization_endpoint: String,
+    pub(super) token_endpoint: String,
+    pub(super) token_endpoint_auth_methods_supported: Vec<String>,
+    pub(super) keys: Vec<Value>,
+}
+
+#[derive(Deserialize)]
+struct KeySet {
+    keys: Vec<Value>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot fetch the signing keys of identity provider {provider}")]
+pub(super) struct FetchError {
+    provider: ProviderName,
+    source: BoxError,
+}
+
+#[derive(Debug, Default)]
+struct Fetches {
+    /// Start time of the last fetch, which may have been canceled.
+    started: Option<Instant>,
+    /// Start time and result of the last completed fetch.
+    completed: Option<(Instant, Result<(), Arc<FetchError>>)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Discovery {
+    config: Arc<OidcConfig>,
+    file: PathBuf,
+    cached: RwLock<Option<Arc<Metadata>>>,
+    fetches: Mutex<Fetches>,
+    is_failing: AtomicBool,
+}
+
+impl Discovery {
+    pub(super) fn load(config: Arc<OidcConfig>, data: &Path) -> Self {
+        let file = data.join(format!("oidc-{}.json", config.name));
+        let saved = serde_json::from_slice::<Metadata>(&std::fs::read(&file).unwrap_or_default());
+        let saved = saved.ok().filter(|saved| saved.issuer == config.issuer);
+        Self {
+            config,
+            file,
+            cached: RwLock::new(saved.map(Arc::new)),
+            fetches: Mutex::default(),
+            is_failing: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn cached(&self) -> Option<Arc<Metadata>> {
+        self.cached.read().clone()
+    }
+
+    pub(super) fn is_failing(&self) -> bool {
+        self.is_failing.load(Ordering::Relaxed)
+    }
+
+    /// Waits for a fetch that starts after this call. Concurrent callers share one fetch. A failure
+    /// leaves the cache unchanged.
+    pub(super) async fn refresh(&self) -> Result<(), Arc<FetchError>> {
+        let requested = Instant::now();
+        let mut fetches = self.fetches.lock().await;
+        if let Some((started, result)) = &fetches.completed
+            && *started > requested
+        {
+            return result.clone();
+        }
+        if let Some(started) = fetches.started {
+            sleep_until(started + FETCH_INTERVAL_MIN).await;
+        }
+        let (started, provider) = (Instant::now(), self.config.name);
+        fetches.started = Some(started);
+        let result = Box::pin(self.fetch()).await;
+        let result = result.map_err(|source| Arc::new(FetchError { provider, source }));
+        self.is_failing.store(result.is_err(), Ordering::Relaxed);
+        fetches.completed = Some((started, result.clone()));
+        result
+    }
+
+    async fn fetch(&self) -> Result<(), BoxError> {
+        let config = &*self.config;
+        let url = format!(
+            "{}/.well-known/openid-configuration",
+            config.issuer.trim_end_matches('/')
+        );
+        let mut metadata: Metadata = http::get(config, &url).await?;
+        if metadata.issuer != config.issuer {
+            return Err(format!("oidc.issuer must equal the reported issuer {:?}", metadata.issuer).into());
+        }
+        let KeySet { keys } = http::get(config, &metadata.jwks_uri).await?;
+        metadata.keys = keys;
+        let (file, text) = (self.file.clone(), serde_json::to_string(&metadata)?);
+        *self.cached.write() = Some(Arc::new(metadata));
+        let save = move || {
+            if std::fs::read_to_string(&file).is_ok_and(|saved| saved == text) {
+                return;
+            }
+            if let Err(error) = write_atomic(&file, &text, 0o600, Overwrite::Replace) {
+                tracing::warn!(file = %file.display(), %error, "cannot save the provider's signing keys");
+            }
+        };
+        Ok(tokio::task::spawn_blocking(save).await?)
+    }
+}

@@ -1,0 +1,25 @@
+"""A client for Atoll's record API. Start with `Client`, or with `AsyncClient` for asyncio."""
+
+from ._client import AsyncClient, Client, Namespace
+from ._config import Config, Consistency
+from ._errors import AtollError, ConnectionLost, OutcomeUnknown, PreconditionFailed, Rejected, Unreachable
+from ._namespace import AsyncNamespace
+from ._values import (
+    Change,
+    Checkpoint,
+    ListedKey,
+    ObjectInfo,
+    RecordType,
+    Register,
+    Sibling,
+    Versioned,
+    WriteResult,
+)
+from ._write import Write
+
+__all__ = [
+    "AsyncClient", "AsyncNamespace", "AtollError", "Change", "Checkpoint", "Client", "Config",
+    "ConnectionLost", "Consistency", "ListedKey", "Namespace", "ObjectInfo", "OutcomeUnknown",
+    "PreconditionFailed", "RecordType", "Register", "Rejected", "Sibling", "Unreachable",
+    "Versioned", "Write", "WriteResult",
+]  # fmt: skip

@@ -1,0 +1,73 @@
+"""Exceptions."""
+
+import json
+
+
+class AtollError(Exception):
+    """A failed call. A record write had no effect unless the error is `OutcomeUnknown`."""
+
+    is_temporary = False
+    may_have_run = False
+    retry_after = 0.0
+
+
+class Unreachable(AtollError):
+    """No connection could be established."""
+
+    is_temporary = True
+
+
+class ConnectionLost(AtollError):
+    """The response timed out, was interrupted or could not be parsed."""
+
+    is_temporary = may_have_run = True
+
+
+class Rejected(AtollError):
+    """An error response.
+
+    Attributes:
+        status: The HTTP status.
+        code: A stable code such as `forbidden`. Empty if the response came from a proxy.
+        problem: All fields of the response.
+    """
+
+    def __init__(self, status: int, body: bytes, retry_after: str = "") -> None:
+        super().__init__(status, body, retry_after)
+        try:
+            self.problem = dict(json.loads(body))
+        except (TypeError, ValueError):
+            self.problem = {"detail": repr(body[:200])}
+        self.status = status
+        self.code = str(self.problem.get("code", ""))
+        self.retry_after = float(retry_after) if retry_after.isdecimal() else 0.0
+        self.is_temporary = status == 429 or status >= 500
+        reports_outcome = self.code in ("overloaded", "unavailable", "timeout")
+        self.may_have_run = bool(self.problem.get("committed_locally")) or (
+            status >= 500 and not reports_outcome
+        )
+
+    def __str__(self) -> str:
+        return f"{self.problem.get('detail', '')} ({self.code or 'unexpected response'}, HTTP {self.status})"
+
+
+class PreconditionFailed(Rejected):
+    """An `if_match` or `if_absent` condition does not hold."""
+
+
+class OutcomeUnknown(AtollError):
+    """A write may or may not have been applied.
+
+    To apply it exactly once, repeat it through `client.in_region(error.region)` with
+    `idempotency_key=error.idempotency_key`.
+    """
+
+    may_have_run = True
+
+    def __init__(self, region: str, idempotency_key: str) -> None:
+        super().__init__(region, idempotency_key)
+        self.region = region
+        self.idempotency_key = idempotency_key
+
+    def __str__(self) -> str:
+        return f"the write with idempotency key {self.idempotency_key} may have been applied in {self.region}"

@@ -1,0 +1,283 @@
+"""Reads, writes, listings and watches in one namespace."""
+
+import base64
+import json
+import secrets
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import aclosing
+from typing import Any, Literal, TypeVar
+from urllib.parse import quote, urlencode
+
+import httpx
+
+from ._errors import AtollError, Rejected
+from ._executor import Call, Executor, backoff, translated_errors
+from ._session import LISTING, scope_of
+from ._values import (
+    Change,
+    Checkpoint,
+    ListedKey,
+    ObjectInfo,
+    RecordType,
+    Register,
+    Sibling,
+    Versioned,
+    WriteResult,
+    from_json,
+)
+from ._write import Write
+
+T = TypeVar("T")
+
+
+class AsyncNamespace:
+    """A handle for a namespace or bucket, from `AsyncClient.namespace`.
+
+    Methods raise the last `AtollError` once the timeout has elapsed, and permanent errors
+    immediately. Canceling a write leaves its outcome unknown.
+    """
+
+    def __init__(self, executor: Executor, name: str) -> None:
+        self._executor = executor
+        self._name = name
+
+    async def get(self, key: str) -> Register | None:
+        """Reads a register. Returns None if it does not exist."""
+        return await self._read(_register, "registers", key)
+
+    async def resolve(self, key: str, merge: Callable[[list[Sibling]], bytes]) -> bytes | None:
+        """Reads a register. If it has siblings, replaces them with the result of `merge`.
+
+        The merged value has no TTL. Versions that arrive in the meantime remain as siblings.
+        """
+        register = await self.get(key)
+        if not register or not register.siblings:
+            return register.value if register else None
+        merged = merge(register.siblings)
+        await self.write(Write.put(key, merged).content_type(register.content_type).context(register.context))
+        return merged
+
+    async def counter(self, key: str) -> Versioned[int]:
+        """Reads a counter, which is 0 if it does not exist."""
+        return await self._executor.run(
+            Call("GET", self._path("counters", key), _versioned("value"), self._scope(key))
+        )
+
+    async def flag(self, key: str) -> Versioned[bool] | None:
+        """Reads a flag. Returns None if it does not exist. The result is truthy only if it is enabled."""
+        return await self._read(_versioned("enabled"), "flags", key)
+
+    async def contains(self, key: str, member: str) -> bool:
+        """Returns whether a set contains `member`."""
+        return bool(await self._read(lambda _: True, "sets", key, member))
+
+    async def field(self, key: str, field: str) -> Versioned[Any] | None:
+        """Reads a field of a map. Returns None if it does not exist."""
+        return await self._read(_versioned(None), "maps", key, field)
+
+    async def write(self, write: Write, *, idempotency_key: str | None = None) -> WriteResult:
+        """Applies one write, like a `batch` of one."""
+        return (await self.batch([write], idempotency_key=idempotency_key))[0]
+
+    async def batch(
+        self, writes: Sequence[Write], *, idempotency_key: str | None = None
+    ) -> list[WriteResult]:
+        """Applies writes atomically. All keys must be equal or share a hash tag, as in `{ann}:cart`.
+
+        The idempotency key has up to 128 characters, and is random by default. For 24 hours, a
+        repeat with the same key in the same region returns the first outcome.
+
+        Raises:
+            PreconditionFailed: No write was applied.
+            OutcomeUnknown: Either all or none of the writes were applied.
+        """
+        if not writes:
+            return []
+        key = writes[0].operation["key"]
+        _segment(key)  # Rejects a key that could not be read back.
+        call = Call(
+            "POST",
+            self._path("batch"),
+            lambda response: [from_json(WriteResult, result) for result in response.json()["results"]],
+            self._scope(key),
+            body={"operations": [write.operation for write in writes]},
+            idempotency_key=idempotency_key or secrets.token_hex(16),
+            is_repeatable=all(write.is_repeatable for write in writes),
+        )
+        return await self._executor.run(call)
+
+    async def keys(self, record_type: RecordType, prefix: str = "") -> AsyncGenerator[ListedKey, None]:
+        """Lists the keys of one record type that start with `prefix`, in byte order."""
+        async for page in self._pages(LISTING, f"{record_type}s", prefix=prefix):
+            for listed in page["keys"]:
+                yield from_json(ListedKey, listed)
+
+    async def members(self, key: str) -> AsyncGenerator[str, None]:
+        """Lists the members of a set in byte order."""
+        async for page in self._pages(self._scope(key), "sets", key):
+            for member in page["members"]:
+                yield member
+
+    async def fields(self, key: str) -> AsyncGenerator[tuple[str, Any], None]:
+        """Lists the names and values of a map's fields in byte order."""
+        async for page in self._pages(self._scope(key), "maps", key):
+            for field in page["fields"].items():
+                yield field
+
+    async def search(self, query: str, prefix: str = "") -> AsyncGenerator[ObjectInfo, None]:
+        """Finds the objects under `prefix` that match a query, such as `tag.env=prod size>=1MiB`.
+
+        The bucket must have the `search_index` setting.
+        """
+        async for page in self._pages(None, "search", q=query, prefix=prefix):
+            for found in page["objects"]:
+                yield from_json(ObjectInfo, found, tags=found.get("tags") or {})
+
+    async def watch(
+        self,
+        *,
+        start: str | None = None,
+        cursor: str | None = None,
+        consumer: str | None = None,
+        prefix: str | None = None,
+        record_type: RecordType | Literal["object"] | None = None,
+        until_caught_up: bool = False,
+    ) -> AsyncGenerator[Change | Checkpoint, None]:
+        """Streams the change feed, and resumes it in any region after a failure.
+
+        The feed opens when iteration starts, and its first event is a checkpoint. Changes can repeat
+        after a reconnect. After `Rejected` with the code `cursor_expired`, start from a snapshot.
+
+        Args:
+            start: `now` (the default), `snapshot`, or an RFC 3339 time in UTC.
+            cursor: Resumes from a checkpoint instead. A cursor does not record the filters.
+            consumer: Resumes from the cursor that `store_cursor` stored under this name instead.
+            until_caught_up: Stops after the changes that exist now.
+        """
+        executor, reconnects = self._executor, 0
+        position = {"from": start, "cursor": cursor, "consumer": consumer}
+        follow, heartbeat_ms = (
+            "false" if until_caught_up else None,
+            str(int(executor.stall_timeout * 1000 / 3)),
+        )
+        while True:
+            path = self._path(
+                "changes",
+                **position,
+                prefix=prefix,
+                type=record_type,
+                follow=follow,
+                heartbeat_ms=heartbeat_ms,
+            )
+            chunks, endpoint = await executor.run_with_endpoint(
+                Call("GET", path, executor.io.chunks, stream=True)
+            )
+            partial = b""
+            try:
+                with translated_errors(endpoint):
+                    async with aclosing(chunks):
+                        async for chunk in chunks:
+                            *lines, partial = (partial + chunk).split(b"\n")
+                            for event in map(_event, lines):
+                                if isinstance(event, Checkpoint):
+                                    position = {"cursor": event.cursor}
+                                else:
+                                    reconnects = 0
+                                yield event
+                if until_caught_up:
+                    return
+            except AtollError as error:
+                # A feed ends when its token expires. Reconnecting obtains a new token.
+                if not (error.is_temporary or (isinstance(error, Rejected) and error.status == 401)):
+                    raise
+                endpoint.report(error)
+            await executor.io.sleep(backoff(reconnects))
+            reconnects += 1
+
+    async def store_cursor(self, consumer: str, cursor: str) -> None:
+        """Stores a checkpoint's cursor under a name. The cluster retains all later changes."""
+        await self._executor.run(
+            Call("PUT", self._path("consumers", consumer), lambda _: None, body={"cursor": cursor})
+        )
+
+    async def delete_consumer(self, consumer: str) -> None:
+        """Deletes a named consumer."""
+        await self._executor.run(Call("DELETE", self._path("consumers", consumer), lambda _: None))
+
+    async def configure(self, settings: Mapping[str, Any]) -> None:
+        """Changes the given settings, such as `{"conflict_policy": "siblings"}`."""
+        await self._executor.run(Call("PUT", self._path(), lambda _: None, body=dict(settings)))
+
+    def _scope(self, key: str) -> str:
+        return scope_of(self._name, key)
+
+    def _path(self, *segments: str, **query: str | None) -> str:
+        path = "/".join(["/v1/data", *map(_segment, [self._name, *segments])])
+        encoded = urlencode(
+            {name: value for name, value in query.items() if value is not None}, quote_via=quote
+        )
+        return f"{path}?{encoded}" if encoded else path
+
+    async def _read(
+        self, parse: Callable[[httpx.Response], T], collection: str, key: str, *part: str
+    ) -> T | None:
+        try:
+            return await self._executor.run(
+                Call("GET", self._path(collection, key, *part), parse, self._scope(key))
+            )
+        except Rejected as error:
+            if error.code == "not_found":
+                return None
+            raise
+
+    async def _pages(self, scope: str | None, *segments: str, **query: str) -> AsyncGenerator[Any, None]:
+        after = None
+        while True:
+            page = await self._executor.run(
+                Call("GET", self._path(*segments, **query, after=after), httpx.Response.json, scope)
+            )
+            yield page
+            if page["next"] is None:
+                return
+            if page["next"] == after:
+                raise AtollError("the cursor of the listing did not advance")
+            after = page["next"]
+
+
+def _segment(name: str) -> str:
+    # URL parsers and proxies resolve these segments, so the request would reach another resource.
+    if name in ("", ".", ".."):
+        raise ValueError(f"{name!r} cannot be part of a URL path: choose another name")
+    return quote(name, safe="")
+
+
+def _versioned(field: str | None) -> Callable[[httpx.Response], Versioned[Any]]:
+    return lambda response: Versioned(
+        response.json()[field] if field else response.json(), response.headers.get("etag")
+    )
+
+
+def _register(response: httpx.Response) -> Register:
+    etag, context = response.headers.get("etag", ""), response.headers.get("atoll-context", "")
+    if response.status_code != 300:
+        return Register(response.content, response.headers.get("content-type", ""), etag, context, [])
+    siblings = [
+        from_json(Sibling, found, value=base64.b64decode(found["value_base64"]))
+        for found in response.json()["siblings"]
+    ]
+    return Register(siblings[0].value, siblings[0].content_type, etag, context, siblings)
+
+
+def _event(line: bytes) -> Change | Checkpoint:
+    event = json.loads(line)
+    if event["event"] == "error":
+        raise Rejected(event["status"], line)
+    if event["event"] == "checkpoint":
+        return from_json(Checkpoint, event)
+    value = event.get("value")
+    if "value_base64" in event:
+        value = base64.b64decode(event["value_base64"])
+    elif event["type"] == "register" and value is not None:
+        value = value.encode()
+    part = event.get("member") or event.get("field") or event.get("version_id")
+    return Change(event["op"], event["type"], event["key"], part, value, event)

@@ -1,0 +1,125 @@
+"""Results of reads, writes and watches."""
+
+import json
+from dataclasses import dataclass
+from typing import Any, Generic, Literal, TypeVar
+
+RecordType = Literal["register", "counter", "set", "map", "flag"]
+
+T = TypeVar("T")
+
+
+def from_json(kind: type[T], fields: dict[str, Any], **overrides: Any) -> T:
+    """Creates a dataclass. Ignores unknown fields, which newer nodes may add."""
+    return kind(**{name: fields.get(name) for name in kind.__annotations__} | overrides)
+
+
+@dataclass(frozen=True)
+class Sibling:
+    """One of the concurrent versions of a register. `version` is opaque and sorts by time."""
+
+    value: bytes
+    content_type: str
+    region: str
+    version: str
+
+
+@dataclass(frozen=True)
+class Register:
+    """The contents of a register.
+
+    Attributes:
+        value: The value, or the newest value if the register has siblings.
+        etag: Entity tag for `Write.if_match`.
+        context: Causal context for `Write.context`. Empty unless the namespace keeps siblings.
+        siblings: All concurrent versions, newest first. Empty if there is no conflict.
+    """
+
+    value: bytes
+    content_type: str
+    etag: str
+    context: str
+    siblings: list[Sibling]
+
+    def json(self) -> Any:
+        """Parses the value as JSON."""
+        return json.loads(self.value)
+
+
+@dataclass(frozen=True)
+class Versioned(Generic[T]):
+    """The value of a counter, flag or map field. `etag` is None for a counter that does not exist."""
+
+    value: T
+    etag: str | None
+
+    def __bool__(self) -> bool:
+        return bool(self.value)
+
+
+@dataclass(frozen=True)
+class WriteResult:
+    """The result of a write. A field is None if it does not apply, or without permission to read.
+
+    Attributes:
+        version: An opaque version that sorts by time. None if nothing changed.
+        value: The counter's new value in the region that applied the write.
+        added: Number of new set members.
+        removed: Number of removed members or fields.
+    """
+
+    version: str | None
+    etag: str | None
+    value: int | None
+    added: int | None
+    removed: int | None
+
+
+@dataclass(frozen=True)
+class ListedKey:
+    """A record in a listing. `size` counts its bytes, members or fields."""
+
+    key: str
+    size: int
+
+
+@dataclass(frozen=True)
+class ObjectInfo:
+    """An object that matches a search. `last_modified` is an RFC 3339 time."""
+
+    key: str
+    size: int
+    content_type: str | None
+    last_modified: str
+    tags: dict[str, str]
+    metadata: dict[str, str]
+
+
+@dataclass(frozen=True)
+class Change:
+    """The resulting value of one register, counter, flag, set member, map field or object version.
+
+    Attributes:
+        part: The set member, map field or object version ID.
+        value: A register's bytes, a counter's total, a flag's state or a field's JSON.
+        details: The whole event, including `region`, `time`, `conflict`, `siblings` and `object`.
+    """
+
+    op: Literal["put", "delete"]
+    record_type: RecordType | Literal["object"]
+    key: str
+    part: str | None
+    value: Any
+    details: dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Checkpoint:
+    """A position from which a feed can resume. `snapshot` is true during the initial snapshot.
+
+    A consumer that stores its position must store each checkpoint before it applies later events,
+    because a reconnect can rewind the cursor.
+    """
+
+    cursor: str
+    snapshot: bool

@@ -1,0 +1,109 @@
+"""Write operations."""
+
+import base64
+import json
+from collections.abc import Iterable, Mapping
+from typing import Any, Self
+
+from ._values import RecordType
+
+
+class Write:
+    """A write for `Namespace.write` or `Namespace.batch`. Each option returns a modified copy.
+
+    >>> lease = Write.put("leader", "worker-7").if_absent().ttl_seconds(30)
+    """
+
+    def __init__(self, **operation: Any) -> None:
+        self.operation = operation
+
+    @classmethod
+    def put(cls, key: str, value: bytes | str) -> Self:
+        """Stores up to 1 MiB in a register. Text is stored as UTF-8."""
+        if isinstance(value, str):
+            return cls.put(key, value.encode()).content_type("text/plain; charset=utf-8")
+        return cls(type="register", op="put", key=key, value_base64=base64.b64encode(value).decode())
+
+    @classmethod
+    def put_json(cls, key: str, value: Any) -> Self:
+        """Stores a value in a register as JSON."""
+        return cls.put(key, json.dumps(value, allow_nan=False)).content_type("application/json")
+
+    @classmethod
+    def increment(cls, key: str, amount: int = 1) -> Self:
+        """Adds a positive or negative amount to a counter."""
+        return cls(type="counter", op="add", key=key, add=amount)
+
+    @classmethod
+    def add_members(cls, key: str, members: Iterable[str]) -> Self:
+        """Adds members to a set."""
+        return cls(type="set", op="update", key=key, add=_names(members))
+
+    @classmethod
+    def remove_members(cls, key: str, members: Iterable[str]) -> Self:
+        """Removes members from a set. A concurrent addition wins."""
+        return cls(type="set", op="update", key=key, remove=_names(members))
+
+    @classmethod
+    def set_fields(cls, key: str, fields: Mapping[str, Any]) -> Self:
+        """Writes JSON values to fields of a map."""
+        return cls(type="map", op="update", key=key, set=dict(fields))
+
+    @classmethod
+    def remove_fields(cls, key: str, fields: Iterable[str]) -> Self:
+        """Removes fields from a map. A concurrent update wins."""
+        return cls(type="map", op="update", key=key, remove=_names(fields))
+
+    @classmethod
+    def set_flag(cls, key: str, enabled: bool) -> Self:
+        """Enables or disables a flag. A concurrent enable wins."""
+        return cls(type="flag", op="put", key=key, enabled=enabled)
+
+    @classmethod
+    def delete(cls, record_type: RecordType, key: str) -> Self:
+        """Deletes a whole record, if it exists."""
+        return cls(type=record_type, op="delete", key=key)
+
+    def content_type(self, content_type: str) -> Self:
+        """Sets the content type of a register."""
+        return self._with(content_type=content_type)
+
+    def ttl_seconds(self, seconds: int) -> Self:
+        """Expires the written values after this time."""
+        return self._with(ttl_seconds=seconds)
+
+    def if_match(self, etag: str | None) -> Self:
+        """Requires the record, member or field to have this entity tag, or to be absent for None.
+
+        Preconditions hold across regions only at `strong` consistency.
+        """
+        return self.if_absent() if etag is None else self._with(if_match=etag)
+
+    def if_absent(self) -> Self:
+        """Requires that the record, member or field does not exist."""
+        return self._with(if_none_match="*")
+
+    def context(self, context: str) -> Self:
+        """Replaces only the versions of a register that were read with this causal context."""
+        return self._with(context=context)
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether the write may be applied in two regions.
+
+        An increment would count twice, and a precondition could fail because of the write's own
+        first attempt.
+        """
+        return self.operation["type"] != "counter" and not self.operation.keys() & {
+            "if_match",
+            "if_none_match",
+        }
+
+    def _with(self, **options: Any) -> Self:
+        return type(self)(**self.operation | options)
+
+
+def _names(names: Iterable[str]) -> list[str]:
+    if isinstance(names, str):
+        raise TypeError("expected a collection of names, not a single string")
+    return list(names)

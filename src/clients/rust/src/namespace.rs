@@ -1,0 +1,284 @@
+//! Reads, writes, listings and watches in one namespace.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use hyper::Method;
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, Error as _};
+use serde_json::{Value, from_slice, json};
+
+use crate::attempts::Idempotency;
+use crate::node::types::RecordName;
+use crate::node::{BufferedResponse, Request, RequestPath, absent_as_none, backoff};
+use crate::session::Scope;
+use crate::{
+    Client, ClientError, Event, ListedKey, ObjectInfo, RecordKind, Register, Sibling, Stream, Versioned,
+    WatchOptions, Write, WriteResult, watch,
+};
+
+/// A handle for a namespace or bucket, from [`Client::namespace`].
+///
+/// # Errors
+/// Methods return the last error once [`Config::timeout`](crate::Config::timeout) has elapsed, and
+/// permanent errors immediately. The names `.` and `..` are rejected, because proxies resolve them.
+///
+/// # Cancel safety
+/// Dropping the future of a write leaves its outcome unknown.
+#[derive(Debug, Clone)]
+pub struct Namespace {
+    pub(crate) client: Client,
+    pub(crate) name: String,
+}
+
+#[derive(Deserialize)]
+struct Page<T> {
+    #[serde(alias = "keys", alias = "members", alias = "fields", alias = "objects")]
+    items: T,
+    next: Option<String>,
+}
+
+impl Namespace {
+    /// Reads a register. Returns `None` if it does not exist.
+    pub async fn get(&self, key: &str) -> Result<Option<Register>, ClientError> {
+        absent_as_none(self.read(RecordKind::Registers, key, None, Register::parse).await)
+    }
+
+    /// Reads a register. If it has siblings, replaces them with the result of `merge`, which has no
+    /// TTL. Versions that arrive in the meantime remain as siblings.
+    pub async fn resolve(
+        &self,
+        key: &str,
+        merge: impl FnOnce(&[Sibling]) -> Vec<u8>,
+    ) -> Result<Option<Bytes>, ClientError> {
+        let Some(register) = self.get(key).await? else {
+            return Ok(None);
+        };
+        let Some(context) = register.context.filter(|_| !register.siblings.is_empty()) else {
+            return Ok(Some(register.value));
+        };
+        let merged = merge(&register.siblings);
+        self.write(
+            Write::put(key, &merged)
+                .content_type(&register.content_type)
+                .context(&context),
+        )
+        .await?;
+        Ok(Some(merged.into()))
+    }
+
+    /// Reads a counter, which is 0 if it does not exist.
+    pub async fn counter(&self, key: &str) -> Result<Versioned<i128>, ClientError> {
+        self.read(RecordKind::Counters, key, None, scalar).await
+    }
+
+    /// Reads a flag. Returns `None` if it does not exist.
+    pub async fn flag(&self, key: &str) -> Result<Option<Versioned<bool>>, ClientError> {
+        absent_as_none(self.read(RecordKind::Flags, key, None, scalar).await)
+    }
+
+    /// Returns whether a set contains `member`.
+    pub async fn contains(&self, key: &str, member: &str) -> Result<bool, ClientError> {
+        Ok(absent_as_none(self.read(RecordKind::Sets, key, Some(member), |_| Ok(())).await)?.is_some())
+    }
+
+    /// Reads a field of a map. Returns `None` if it does not exist.
+    pub async fn field<T: DeserializeOwned>(
+        &self,
+        key: &str,
+        field: &str,
+    ) -> Result<Option<Versioned<T>>, ClientError> {
+        absent_as_none(self.read(RecordKind::Maps, key, Some(field), versioned).await)
+    }
+
+    /// Applies one write.
+    pub async fn write(&self, write: Write) -> Result<WriteResult, ClientError> {
+        Ok(self.batch(&[write]).await?.remove(0))
+    }
+
+    /// Applies writes atomically. All keys must be equal or share a hash tag, such as `{ann}:cart`
+    /// and `{ann}:orders`.
+    pub async fn batch(&self, writes: &[Write]) -> Result<Vec<WriteResult>, ClientError> {
+        self.batch_with_key(writes, &format!("{:032x}", backoff::random()))
+            .await
+    }
+
+    /// Like [`Namespace::batch`], but with the caller's idempotency key of up to 128 bytes. For 24
+    /// hours by default, a repeat in the same region returns the first outcome.
+    pub async fn batch_with_key(&self, writes: &[Write], key: &str) -> Result<Vec<WriteResult>, ClientError> {
+        #[derive(Deserialize)]
+        struct Response {
+            results: Vec<WriteResult>,
+        }
+        let Some(first) = writes.first().map(Write::key) else {
+            return Ok(Vec::new());
+        };
+        // Rejects a key that could not be read back.
+        self.path([first])?;
+        let request = Request::json(
+            Method::POST,
+            self.path(["batch"])?,
+            &json!({ "operations": writes }),
+        );
+        let idempotency = Idempotency {
+            key,
+            is_repeatable: writes.iter().all(Write::is_repeatable),
+        };
+        let parse = |response: &BufferedResponse| match from_slice(&response.body)? {
+            Response { results } if results.len() == writes.len() => Ok(results),
+            _ => Err(serde_json::Error::custom("wrong number of results")),
+        };
+        let operation = || format!("write {first:?} to {}", self.name);
+        self.client
+            .call(
+                request,
+                &Scope::of_key(&self.name, first),
+                Some(idempotency),
+                &operation,
+                parse,
+            )
+            .await
+    }
+
+    /// Lists the keys of one record type that start with `prefix`, in byte order.
+    pub fn keys(&self, kind: RecordKind, prefix: &str) -> Stream<ListedKey> {
+        let path = self
+            .path([kind.plural()])
+            .map(|path| path.query("prefix", prefix));
+        self.pages::<Vec<_>>(path, Scope::Listing)
+    }
+
+    /// Lists the members of a set in byte order.
+    pub fn members(&self, key: &str) -> Stream<String> {
+        self.pages::<Vec<_>>(self.path(["sets", key]), Scope::of_key(&self.name, key))
+    }
+
+    /// Lists the names and values of a map's fields in byte order.
+    pub fn fields<T: DeserializeOwned + Send + 'static>(&self, key: &str) -> Stream<(String, T)> {
+        self.pages::<BTreeMap<_, _>>(self.path(["maps", key]), Scope::of_key(&self.name, key))
+    }
+
+    /// Finds the objects under `prefix` that match a query, such as `tag.env=prod size>=1MiB`. The
+    /// bucket must have the `search_index` setting.
+    pub fn search(&self, query: &str, prefix: &str) -> Stream<ObjectInfo> {
+        let path = self
+            .path(["search"])
+            .map(|path| path.query("q", query).query("prefix", prefix));
+        self.pages::<Vec<_>>(path, Scope::None)
+    }
+
+    /// Streams the change feed, and resumes it in any region after a failure.
+    ///
+    /// The feed opens when the stream is first polled, and its first event is a checkpoint. Changes
+    /// can repeat after a reconnect. After `cursor_expired`, start again from a snapshot.
+    pub fn watch(&self, options: WatchOptions) -> Stream<Event> {
+        watch::events(self.clone(), options)
+    }
+
+    /// Stores a checkpoint's cursor for [`Start::Consumer`](crate::Start::Consumer). The cluster
+    /// retains all later changes until the consumer advances or is deleted.
+    pub async fn store_cursor(&self, consumer: &str, cursor: &str) -> Result<(), ClientError> {
+        let request = Request::json(
+            Method::PUT,
+            self.path(["consumers", consumer])?,
+            &json!({ "cursor": cursor }),
+        );
+        self.administer(request, "store a cursor of").await
+    }
+
+    /// Deletes a named consumer.
+    pub async fn delete_consumer(&self, consumer: &str) -> Result<(), ClientError> {
+        let request = Request::new(Method::DELETE, self.path(["consumers", consumer])?);
+        self.administer(request, "delete a consumer of").await
+    }
+
+    /// Changes the given settings, such as `{"conflict_policy": "siblings"}`.
+    pub async fn configure(&self, settings: &Value) -> Result<(), ClientError> {
+        self.administer(Request::json(Method::PUT, self.path([])?, settings), "configure")
+            .await
+    }
+
+    async fn administer(&self, request: Request, action: &str) -> Result<(), ClientError> {
+        let operation = || format!("{action} {}", self.name);
+        self.client
+            .call(request, &Scope::None, None, &operation, |_| Ok(()))
+            .await
+    }
+
+    pub(crate) fn path<'a>(
+        &'a self,
+        segments: impl IntoIterator<Item = &'a str>,
+    ) -> Result<RequestPath, ClientError> {
+        let mut segments = std::iter::once(self.name.as_str()).chain(segments);
+        segments.try_fold(RequestPath::new("/v1/data"), |path, segment| match segment {
+            "" => Err(ClientError::Setup("names and keys cannot be empty".to_owned())),
+            _ => Ok(path.segment(segment)?),
+        })
+    }
+
+    async fn read<T>(
+        &self,
+        kind: RecordKind,
+        key: &str,
+        part: Option<&str>,
+        parse: fn(&BufferedResponse) -> serde_json::Result<T>,
+    ) -> Result<T, ClientError> {
+        let request = Request::get(self.path([kind.plural(), key].into_iter().chain(part))?);
+        let namespace = &self.name;
+        let operation = || RecordName { namespace, key }.describe("get", kind);
+        self.client
+            .call(request, &Scope::of_key(namespace, key), None, &operation, parse)
+            .await
+    }
+
+    fn pages<P>(&self, path: Result<RequestPath, ClientError>, scope: Scope) -> Stream<P::Item>
+    where
+        P: DeserializeOwned + IntoIterator<IntoIter: Send, Item: Send> + 'static,
+    {
+        let path = match path {
+            Ok(path) => path,
+            Err(error) => return stream::iter([Err(error)]).boxed(),
+        };
+        let first = Some((self.client.clone(), path, scope, None::<String>));
+        let pages = stream::try_unfold(first, |state| async {
+            let Some((client, path, scope, after)) = state else {
+                return Ok::<_, ClientError>(None);
+            };
+            let request = Request::get(path.clone().query_optional("after", after.as_deref()));
+            let parse = |response: &BufferedResponse| match from_slice::<Page<P>>(&response.body)? {
+                page if page.next.is_some() && page.next == after => {
+                    Err(serde_json::Error::custom("the cursor did not advance"))
+                }
+                page => Ok(page),
+            };
+            let page = client
+                .call(request, &scope, None, &|| format!("list {path}"), parse)
+                .await?;
+            let next = page.next.map(|next| (client, path, scope, Some(next)));
+            Ok(Some((stream::iter(page.items).map(Ok), next)))
+        });
+        pages.try_flatten().boxed()
+    }
+}
+
+fn versioned<T: DeserializeOwned>(response: &BufferedResponse) -> serde_json::Result<Versioned<T>> {
+    Ok(Versioned {
+        value: from_slice(&response.body)?,
+        etag: response.header("etag"),
+    })
+}
+
+/// Parses a counter or a flag.
+fn scalar<T: DeserializeOwned>(response: &BufferedResponse) -> serde_json::Result<Versioned<T>> {
+    #[derive(Deserialize)]
+    struct Scalar<T> {
+        #[serde(alias = "enabled")]
+        value: T,
+    }
+    let Versioned {
+        value: Scalar { value },
+        etag,
+    } = versioned(response)?;
+    Ok(Versioned { value, etag })
+}

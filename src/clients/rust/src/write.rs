@@ -1,0 +1,138 @@
+//! Write operations and their results.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::RecordKind::{self, Counters, Flags, Maps, Registers, Sets};
+
+/// A write for [`Namespace::write`](crate::Namespace::write) or
+/// [`Namespace::batch`](crate::Namespace::batch). The node rejects options that do not apply to the
+/// operation.
+///
+/// ```
+/// use atoll_client::Write;
+///
+/// let lease = Write::put("leader", "worker-7").if_absent().ttl_seconds(30);
+/// ```
+#[derive(Debug, Clone, Serialize)]
+#[must_use]
+pub struct Write(Value);
+
+impl Write {
+    fn new(kind: RecordKind, op: &str, key: &str) -> Self {
+        Self(json!({ "type": kind.singular(), "op": op, "key": key }))
+    }
+
+    fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
+        self.0[name] = value.into();
+        self
+    }
+
+    /// Stores up to 1 MiB in a register.
+    pub fn put(key: &str, value: impl AsRef<[u8]>) -> Self {
+        Self::new(Registers, "put", key).with("value_base64", STANDARD.encode(value))
+    }
+
+    /// Stores a value in a register as JSON.
+    pub fn put_json(key: &str, value: &impl Serialize) -> serde_json::Result<Self> {
+        Ok(Self::put(key, serde_json::to_vec(value)?).content_type("application/json"))
+    }
+
+    /// Adds a positive or negative amount to a counter.
+    pub fn increment(key: &str, amount: i64) -> Self {
+        Self::new(Counters, "add", key).with("add", amount)
+    }
+
+    /// Adds members to a set.
+    pub fn add_members(key: &str, members: impl IntoIterator<Item: Into<String>>) -> Self {
+        Self::new(Sets, "update", key).with("add", strings(members))
+    }
+
+    /// Removes members from a set. A concurrent addition wins.
+    pub fn remove_members(key: &str, members: impl IntoIterator<Item: Into<String>>) -> Self {
+        Self::new(Sets, "update", key).with("remove", strings(members))
+    }
+
+    /// Writes fields of a map.
+    pub fn set_fields(
+        key: &str,
+        fields: impl IntoIterator<Item = (impl Into<String>, impl Into<Value>)>,
+    ) -> Self {
+        Self::new(Maps, "update", key).with("set", Value::from_iter(fields))
+    }
+
+    /// Removes fields from a map. A concurrent update wins.
+    pub fn remove_fields(key: &str, fields: impl IntoIterator<Item: Into<String>>) -> Self {
+        Self::new(Maps, "update", key).with("remove", strings(fields))
+    }
+
+    /// Enables or disables a flag. A concurrent enable wins.
+    pub fn set_flag(key: &str, enabled: bool) -> Self {
+        Self::new(Flags, "put", key).with("enabled", enabled)
+    }
+
+    /// Deletes a whole record, if it exists.
+    pub fn delete(kind: RecordKind, key: &str) -> Self {
+        Self::new(kind, "delete", key)
+    }
+
+    /// Sets the content type of a register. The default is `application/octet-stream`.
+    pub fn content_type(self, content_type: &str) -> Self {
+        self.with("content_type", content_type)
+    }
+
+    /// Expires the written values after this time.
+    pub fn ttl_seconds(self, seconds: u64) -> Self {
+        self.with("ttl_seconds", seconds)
+    }
+
+    /// Fails with `precondition_failed` unless the record, member or field has this entity tag.
+    /// Preconditions hold across regions only at [`Strong`](crate::Consistency::Strong)
+    /// consistency.
+    pub fn if_match(self, etag: &str) -> Self {
+        self.with("if_match", etag)
+    }
+
+    /// Fails with `precondition_failed` if the record, member or field exists.
+    pub fn if_absent(self) -> Self {
+        self.with("if_none_match", "*")
+    }
+
+    /// Replaces only the versions of a register that were read with this causal context.
+    pub fn context(self, context: &str) -> Self {
+        self.with("context", context)
+    }
+
+    pub(crate) fn key(&self) -> &str {
+        self.0["key"].as_str().unwrap_or_default()
+    }
+
+    /// Returns whether the write may be applied in two regions. An increment would count twice, and
+    /// a precondition could fail because of the write's own first attempt.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        self.0["type"] != "counter" && self.0["if_match"].is_null() && self.0["if_none_match"].is_null()
+    }
+}
+
+fn strings(items: impl IntoIterator<Item: Into<String>>) -> Vec<String> {
+    items.into_iter().map(Into::into).collect()
+}
+
+/// The result of a [`Write`]. A field is `None` if it does not apply, or if the caller is not
+/// allowed to read the record.
+#[derive(Debug, Clone, Deserialize)]
+#[non_exhaustive]
+pub struct WriteResult {
+    /// An opaque version that sorts by time. `None` if nothing changed.
+    pub version: Option<String>,
+    /// Entity tag for [`Write::if_match`].
+    pub etag: Option<String>,
+    /// The counter's new value in the region that applied the write.
+    pub value: Option<i128>,
+    /// Number of new set members.
+    pub added: Option<u64>,
+    /// Number of removed members or fields.
+    pub removed: Option<u64>,
+}

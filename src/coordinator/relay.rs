@@ -1,0 +1,135 @@
+//! Selects the node for an `Atoll-Target` request and carries the request over a peer connection.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::coordinator::response::{decode_call_response, no_response_error};
+use crate::model::errors::RegionError;
+use crate::model::ids::{NameError, NodeId, RegionId};
+use crate::peers::{PeerConnections, query};
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::ports::link::Connection;
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::node_table::NodeTable;
+use crate::topology::peer_node::PeerNode;
+use crate::topology::peer_regions::PeerRegions;
+use crate::wire::relay::RelayOutcome;
+use crate::wire::requests::PeerRequest;
+
+/// The destination of a relayed request, written as `REGION` or `REGION/NODE`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Target {
+    pub(crate) region: RegionId,
+    /// `None` selects any node of the region.
+    pub(crate) node: Option<NodeId>,
+}
+
+impl Target {
+    pub(crate) fn matches(self, peer: PeerNode) -> bool {
+        self.region == peer.region && self.node.is_none_or(|node| node == peer.node)
+    }
+
+    /// Returns the error for a request that the target has not executed.
+    pub(crate) fn unreachable(self, cause: &str) -> RegionError {
+        RegionError::unavailable(format!(
+            "{self} cannot be reached from here because {cause}: nothing was changed; try again, \
+             or send the request there directly"
+        ))
+    }
+}
+
+impl FromStr for Target {
+    type Err = NameError;
+
+    fn from_str(text: &str) -> Result<Self, NameError> {
+        let (region, node) = text.split_once('/').unzip();
+        Ok(Self {
+            region: region.unwrap_or(text).parse()?,
+            node: node.map(str::parse).transpose()?,
+        })
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.region)?;
+        self.node.map_or(Ok(()), |node| write!(f, "/{node}"))
+    }
+}
+
+/// Finds the connections to other nodes in any region.
+pub(crate) struct RelayRouter {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) nodes: Arc<NodeTable>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) local_peers: PeerConnections,
+}
+
+impl RelayRouter {
+    /// Returns the best connection to `target`, which must not match this node.
+    ///
+    /// # Errors
+    /// Fails immediately if the target is unknown or has stopped sending heartbeats.
+    pub(crate) fn connection(&self, target: Target) -> Result<Arc<dyn Connection>, RegionError> {
+        let cluster = self.identity.cluster;
+        let unknown =
+            || RegionError::NotFound(format!("{target} does not exist in {cluster}: see /v1/topology"));
+        let down = || target.unreachable("the link is down");
+        if target.region == self.identity.region {
+            let node = self
+                .nodes
+                .ids()
+                .find(|node| Some(*node) == target.node)
+                .ok_or_else(unknown)?;
+            if self.groups.unreachable_nodes().suspected.contains(&node) {
+                return Err(down());
+            }
+            return self.local_peers.connection(node).map_err(|_| down());
+        }
+        let region = self.peers.region(&target.region).ok_or_else(unknown)?;
+        if target.node.is_some_and(|node| region.link(&node).is_none()) {
+            return Err(unknown());
+        }
+        if region.is_paused_at_either_end() {
+            return Err(target.unreachable("the link is paused"));
+        }
+        let (now, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
+        let found = region
+            .connections(now, timeout_ms)
+            .into_iter()
+            .find(|connection| {
+                let peer = PeerNode::from(connection.peer());
+                let link = region.link(&peer.node);
+                target.matches(peer) && link.is_some_and(|link| link.is_reachable(now, timeout_ms))
+            });
+        found.ok_or_else(down)
+    }
+}
+
+/// Sends an encoded request once and waits up to `timeout` for its outcome.
+pub(crate) async fn send(
+    connection: &dyn Connection,
+    request: Bytes,
+    is_write: bool,
+    timeout: Duration,
+) -> Result<RelayOutcome, RegionError> {
+    let result = query::send_request(connection, PeerRequest::Relay(request).encode(), timeout).await;
+    result
+        .and_then(|response| decode_call_response(&response))
+        .map_err(|error| {
+            let outcome_unknown = is_write && error.may_have_run;
+            let advice = match outcome_unknown {
+                true => "the request may have taken effect there, so check before you repeat it",
+                false => "nothing was changed; try again",
+            };
+            let reason = format!("{} did not respond ({error}): {advice}", connection.peer().region);
+            no_response_error(reason, error.is_timeout, outcome_unknown)
+        })
+}

@@ -1,0 +1,94 @@
+//! Builds and removes this node's search indexes until they match the bucket settings (decision
+//! 0078). Every replica does this independently, whether or not it leads its partition.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::maintenance::repair::run_maintenance;
+use crate::model::ids::{Namespace, PartitionId};
+use crate::model::namespace::NamespaceConfiguration;
+use crate::partition::{Maintenance, PartitionHandle};
+use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
+use crate::topology::group_table::GroupTable;
+use crate::topology::partition_table::PartitionTable;
+
+/// Interval between checks for changed settings and new replicas. A check reads only memory.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Leaves the partition to client writes for half of the time.
+const THROTTLE: Throttle = Throttle::HALF.at_most(Duration::from_millis(100));
+
+/// Drives the index builds and removals of the partitions that this node holds.
+pub(crate) struct SearchIndexer {
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    /// Indexed by partition ID.
+    pub(crate) handles: Arc<[PartitionHandle]>,
+}
+
+impl SearchIndexer {
+    pub(crate) fn start(self, supervisor: &Supervisor) {
+        let (spec, schedule) = (Spec::new("search-index"), Schedule::every(POLL_INTERVAL));
+        supervisor.spawn_periodic(spec, schedule, Arc::new(self), Self::run);
+    }
+
+    /// Returns the indexes that have to be built or removed, by bucket and partition.
+    pub(crate) fn pending(
+        namespaces: &NamespaceCatalog,
+        groups: &GroupTable,
+        partitions: &PartitionTable,
+    ) -> BTreeSet<(Namespace, PartitionId)> {
+        let (enabled, mut pending) = (namespaces.indexed_buckets(), BTreeSet::new());
+        for partition in partitions.ids().filter(|partition| groups.holds(*partition)) {
+            let indexes = partitions.read(partition, |view| view.search_indexes.clone());
+            for bucket in indexes.iter().map(|(bucket, _)| bucket).chain(&enabled) {
+                if !indexes.is_settled(bucket, enabled.contains(bucket)) {
+                    pending.insert((bucket.clone(), partition));
+                }
+            }
+        }
+        pending
+    }
+
+    async fn run(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
+        let pending = Self::pending(&self.namespaces, &self.groups, &self.partitions);
+        let (total, mut result) = (pending.len() as u64, Ok(()));
+        for (done, (bucket, partition)) in (1..).zip(pending) {
+            // One unavailable partition must not block the other partitions.
+            if let Err(reason) = self.settle(&bucket, partition).await {
+                result = Err(format!(
+                    "failed to update a search index of partition {partition}: {reason}"
+                ));
+            }
+            activity.set_progress(done, Some(total));
+        }
+        result.map_err(external)
+    }
+
+    /// Reads the setting before every step, so that disabling an index cancels its build.
+    async fn settle(&self, bucket: &Namespace, partition: PartitionId) -> Result<(), String> {
+        loop {
+            let is_enabled = self.namespaces.read(bucket, NamespaceConfiguration::search_index) == Some(true)
+                && !self.namespaces.is_dropped(bucket);
+            if !self.groups.holds(partition)
+                || self.partitions.read(partition, |view| {
+                    view.search_indexes.is_settled(bucket, is_enabled)
+                })
+            {
+                return Ok(());
+            }
+            let (started, bucket) = (Instant::now(), bucket.clone());
+            run_maintenance(
+                &self.handles,
+                partition,
+                Maintenance::SearchIndex { bucket, is_enabled },
+            )
+            .await?;
+            THROTTLE.pause(started).await;
+        }
+    }
+}

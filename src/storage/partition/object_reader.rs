@@ -1,0 +1,118 @@
+//! Reads an object version together with its current tags and ACL.
+
+use crate::model::ids::SubKey;
+use crate::model::object::{ACL, ObjectValue, acl_sub_key, tags_sub_key};
+use crate::model::record::{RecordId, Version};
+use crate::model::results::ObjectView;
+use crate::model::rows::{Row, Summary};
+use crate::model::search::FoundObject;
+use crate::model::workspace::{Overlay, RowSource as _};
+use crate::storage::partition::rows::{ReadError, StoredRows};
+
+/// Maximum attempts to read the current version, which can be removed between the index lookup and
+/// the row read.
+const READ_ATTEMPTS_MAX: usize = 8;
+
+/// Reads the rows of one object.
+pub struct ObjectReader<'a> {
+    rows: &'a StoredRows<'a>,
+    record: &'a RecordId,
+    pending: Option<&'a Overlay>,
+}
+
+impl<'a> ObjectReader<'a> {
+    pub fn new(rows: &'a StoredRows<'a>, record: &'a RecordId) -> Self {
+        Self {
+            rows,
+            record,
+            pending: None,
+        }
+    }
+
+    /// Includes changes that have not been written yet.
+    pub(super) fn with_pending(self, overlay: &'a Overlay) -> Self {
+        Self {
+            pending: Some(overlay),
+            ..self
+        }
+    }
+
+    /// Reads the requested version, or the current version if `requested` is `None`.
+    pub fn version(&self, requested: Option<&SubKey>) -> Result<Option<ObjectView>, ReadError> {
+        for _ in 0..READ_ATTEMPTS_MAX {
+            let id = match requested {
+                Some(id) => id.clone(),
+                None => match self.summary()? {
+                    Some(Summary::Object(current)) => current.id,
+                    _ => return Ok(None),
+                },
+            };
+            if let Some(Row::Object(row)) = self.row(id.clone())?
+                && let Some(visible) = row.visible()
+                && let Some(version) = visible.value.version().cloned()
+            {
+                let written = visible.version();
+                let tags = self.updated_attributes(tags_sub_key(&id), written)?;
+                let acl = self.updated_attributes(acl_sub_key(&id), written)?;
+                let mut attributes = acl.as_ref().unwrap_or(&version.headers).iter();
+                let acl = attributes
+                    .find(|(name, _)| name == ACL)
+                    .map(|(_, acl)| acl.clone());
+                return Ok(Some(ObjectView {
+                    id,
+                    written,
+                    tags: tags.unwrap_or_else(|| version.tags.clone()),
+                    acl,
+                    version,
+                }));
+            }
+            if requested.is_some() {
+                break;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the searchable attributes. Returns `None` if the object is absent or deleted.
+    pub fn searchable(&self) -> Result<Option<FoundObject>, ReadError> {
+        let current = self.version(None)?;
+        Ok(current.and_then(|view| FoundObject::new(self.record.key.clone(), view)))
+    }
+
+    fn summary(&self) -> Result<Option<Summary>, ReadError> {
+        match self
+            .pending
+            .and_then(|overlay| overlay.summaries.get(self.record))
+        {
+            Some(entry) => Ok(entry.after.clone()),
+            None => self.rows.summary(self.record),
+        }
+    }
+
+    fn row(&self, part: SubKey) -> Result<Option<Row>, ReadError> {
+        let id = self.record.clone().sub_row(part);
+        match self.pending.and_then(|overlay| overlay.rows.get(&id)) {
+            Some(entry) => Ok(entry.after.clone()),
+            None => self.rows.row(&id),
+        }
+    }
+
+    /// Returns the updated tags or ACL of a version, or `None` if they have not been set since the
+    /// version was written. Updates are stored in a separate row with the subkey `part`.
+    fn updated_attributes(
+        &self,
+        part: Option<SubKey>,
+        written: Version,
+    ) -> Result<Option<Vec<(String, String)>>, ReadError> {
+        let Some(Row::Object(row)) = part.map(|part| self.row(part)).transpose()?.flatten() else {
+            return Ok(None);
+        };
+        // All `null` versions of a key share this row, so the newest of several concurrent values
+        // may belong to a version that has been replaced.
+        let mut newest_first = row.versions().iter().rev();
+        Ok(newest_first.find_map(|version| match &version.value {
+            ObjectValue::Tags(tags) if tags.version == written => Some(tags.tags.clone()),
+            _ => None,
+        }))
+    }
+}

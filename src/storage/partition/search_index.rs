@@ -1,0 +1,252 @@
+//! Maintains, builds, removes and verifies the search indexes of a replica (decision 0078).
+//!
+//! Each indexed object has a document that lists its terms, and one posting per term. Old postings
+//! are located through the document, so they are deleted even if the old row is corrupt.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use crate::model::hlc::WallTime;
+use crate::model::ids::Namespace;
+use crate::model::record::{RecordId, RecordType, RowId};
+use crate::model::search::{IndexState, SearchIndexes};
+use crate::model::workspace::Overlay;
+use crate::ports::store::{Family, WriteSet};
+use crate::storage::partition::object_reader::ObjectReader;
+use crate::storage::partition::rows::{ReadError, StoredRows, scan};
+use crate::wire::keys::row::{KeyRange, RowKey};
+use crate::wire::keys::search::{self, Terms};
+
+/// Maximum number of rows or documents in one step of a build or removal. A step delays the
+/// partition's writes by a few milliseconds.
+const STEP_KEYS_MAX: usize = 256;
+/// Size of the rows at which a step ends early. Rows can contain inline object data.
+const STEP_BYTES: usize = 1024 * 1024;
+
+/// The stored search indexes of one partition.
+pub struct SearchIndex<'a>(pub &'a StoredRows<'a>);
+
+impl SearchIndex<'_> {
+    pub(super) fn read_states(&self) -> Result<SearchIndexes, ReadError> {
+        let (mut indexes, range) = (SearchIndexes::default(), search::state_range(self.0.partition));
+        scan(self.0.store, Family::Search, &range, |key, value| {
+            let (bucket, state) = search::decode_state(key, value)?;
+            indexes.set(&bucket, Some(state));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(indexes)
+    }
+
+    /// Updates the entries of the objects that `overlay` changes or repairs.
+    pub(super) fn update(
+        &self,
+        writes: &mut WriteSet,
+        indexes: &SearchIndexes,
+        overlay: &Overlay,
+        repaired: &BTreeSet<RowId>,
+    ) -> Result<(), ReadError> {
+        if indexes.is_empty() {
+            return Ok(());
+        }
+        let mut previous = None;
+        for (id, row) in &overlay.rows {
+            let object = &id.record;
+            if object.record_type == RecordType::Object
+                && previous != Some(object)
+                && let Some(state) = indexes.get(&object.namespace)
+                && (row.before != row.after || repaired.contains(id))
+            {
+                previous = Some(object);
+                let terms = match state {
+                    IndexState::Removing { .. } => Ok(Terms::new()),
+                    _ => self.derive_terms(object, overlay),
+                };
+                match terms {
+                    // Another row of the object is corrupt, and its repair updates the entries.
+                    Err(ReadError::Decode(_)) => {}
+                    terms => self.put(writes, object, &terms?)?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Performs one step of building or removing a bucket's index.
+    ///
+    /// The first step of a removal deletes nothing. The new state is therefore published before any
+    /// entry disappears, which lets a concurrent search detect the removal.
+    pub(super) fn advance(
+        &self,
+        writes: &mut WriteSet,
+        indexes: &mut SearchIndexes,
+        (bucket, is_enabled): (&Namespace, bool),
+        now: WallTime,
+    ) -> Result<(), ReadError> {
+        let partition = self.0.partition;
+        let state = match (indexes.get(bucket), is_enabled) {
+            (Some(IndexState::Ready { .. }), true) | (None, false) => return Ok(()),
+            (Some(IndexState::Building { from }), true) => Some(self.build(writes, bucket, from, now)?),
+            (_, true) => Some(self.build(writes, bucket, &[], now)?),
+            (Some(IndexState::Removing { from }), false) => {
+                let rest = self.remove(writes, Some(bucket), from)?;
+                rest.map(|from| IndexState::Removing { from })
+            }
+            (Some(_), false) => Some(IndexState::Removing { from: Vec::new() }),
+        };
+        let key = search::state_key(partition, bucket);
+        match &state {
+            Some(state) => writes.put(Family::Search, &key, &search::encode_state(state)),
+            None => writes.delete(Family::Search, &key),
+        }
+        if !is_enabled {
+            // A removal frees space, so it must proceed on a nearly full disk.
+            writes.mark_essential();
+        }
+        indexes.set(bucket, state);
+        Ok(())
+    }
+
+    /// Indexes the next objects of a bucket, and returns the new state.
+    fn build(
+        &self,
+        writes: &mut WriteSet,
+        bucket: &Namespace,
+        from: &[u8],
+        now: WallTime,
+    ) -> Result<IndexState, ReadError> {
+        let (range, mut objects) = (RowKey::objects_range(self.0.partition, bucket), BTreeSet::new());
+        let rest = self.step(Family::Rows, range, from, |key| {
+            objects.insert(RowKey::decode(key)?.row.record);
+            Ok(())
+        })?;
+        for object in &objects {
+            self.put(writes, object, &self.derive_terms(object, &Overlay::default())?)?;
+        }
+        Ok(
+            rest.map_or(IndexState::Ready { since: now }, |from| IndexState::Building {
+                from,
+            }),
+        )
+    }
+
+    /// Deletes the next documents of one bucket, or of all buckets, with their postings. Returns
+    /// the key at which to continue, if any.
+    pub(super) fn remove(
+        &self,
+        writes: &mut WriteSet,
+        bucket: Option<&Namespace>,
+        from: &[u8],
+    ) -> Result<Option<Vec<u8>>, ReadError> {
+        let range = search::document_range(self.0.partition, bucket);
+        self.step(Family::Search, range, from, |key| {
+            self.put(writes, &search::decode_document_key(key)?, &Terms::new())
+        })
+    }
+
+    /// Visits the keys of one step, starting at `from`. Returns the first unvisited key, if any.
+    fn step(
+        &self,
+        family: Family,
+        mut range: KeyRange,
+        from: &[u8],
+        mut visit: impl FnMut(&[u8]) -> Result<(), ReadError>,
+    ) -> Result<Option<Vec<u8>>, ReadError> {
+        range.from = range.from.max(from.to_vec());
+        let (mut keys, mut bytes, mut rest) = (0, 0, None);
+        scan(self.0.store, family, &range, |key, value| {
+            if keys == STEP_KEYS_MAX || bytes >= STEP_BYTES {
+                rest = Some(key.to_vec());
+                return Ok(ControlFlow::Break(()));
+            }
+            (keys, bytes) = (keys + 1, bytes + value.len());
+            visit(key).map(ControlFlow::Continue)
+        })?;
+        Ok(rest)
+    }
+
+    fn derive_terms(&self, object: &RecordId, overlay: &Overlay) -> Result<Terms, ReadError> {
+        let found = ObjectReader::new(self.0, object)
+            .with_pending(overlay)
+            .searchable()?;
+        Ok(found
+            .map(|found| search::terms_of(&object.namespace, &found))
+            .unwrap_or_default())
+    }
+
+    /// Replaces the entries of an object. Writes nothing if its terms are unchanged.
+    fn put(&self, writes: &mut WriteSet, object: &RecordId, terms: &Terms) -> Result<(), ReadError> {
+        let key = search::document_key(self.0.partition, object);
+        let stored = self.0.store.get(Family::Search, &key)?;
+        // A corrupt document must not block writes. Its leftover postings cannot cause wrong
+        // results, because a search checks every candidate against the rows.
+        let before = stored
+            .as_ref()
+            .and_then(|bytes| search::decode_document(bytes).ok());
+        let before = before.unwrap_or_default();
+        let posting = |term: &[u8]| search::posting_key(&object.namespace, term, object.key.as_str());
+        for term in before.difference(terms) {
+            writes.delete(Family::Search, &posting(term));
+        }
+        for term in terms.difference(&before) {
+            writes.put(Family::Search, &posting(term), &[]);
+        }
+        if terms.is_empty() && stored.is_some() {
+            writes.delete(Family::Search, &key);
+        } else if *terms != before {
+            writes.put(Family::Search, &key, &search::encode_document(terms));
+        }
+        Ok(())
+    }
+
+    /// Compares the indexes with the rows, and calls `report` for each object whose entries are
+    /// wrong or missing. Returns the number of postings that the partition should have.
+    pub fn verify(&self, mut report: impl FnMut(&RecordId)) -> Result<usize, ReadError> {
+        let (store, partition) = (self.0.store, self.0.partition);
+        let (indexes, overlay, mut postings) = (self.read_states()?, Overlay::default(), 0);
+        scan(
+            store,
+            Family::Search,
+            &search::document_range(partition, None),
+            |key, value| {
+                let (object, terms) = (search::decode_document_key(key)?, search::decode_document(value)?);
+                let mut is_correct = indexes.get(&object.namespace).is_some()
+                    && terms == self.derive_terms(&object, &overlay)?;
+                for term in &terms {
+                    let posting = search::posting_key(&object.namespace, term, object.key.as_str());
+                    is_correct &= store.get(Family::Search, &posting)?.is_some();
+                }
+                if !is_correct {
+                    report(&object);
+                }
+                postings += terms.len();
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
+        for (bucket, _) in indexes.iter().filter(|(_, state)| state.is_ready()) {
+            let mut previous = None;
+            scan(
+                store,
+                Family::Rows,
+                &RowKey::objects_range(partition, bucket),
+                |key, _| {
+                    let object = RowKey::decode(key)?.row.record;
+                    if previous.as_ref() != Some(&object)
+                        && store
+                            .get(Family::Search, &search::document_key(partition, &object))?
+                            .is_none()
+                        && !self.derive_terms(&object, &overlay)?.is_empty()
+                    {
+                        report(&object);
+                    }
+                    previous = Some(object);
+                    Ok(ControlFlow::Continue(()))
+                },
+            )?;
+        }
+        Ok(postings)
+    }
+}
+
+#[cfg(test)]
+#[path = "search_index_test.rs"]
+mod tests;

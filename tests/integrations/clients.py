@@ -1,0 +1,360 @@
+"""Scenarios that the Rust client and both Python clients must pass, and their documentation tests."""
+
+import contextlib
+import doctest
+import itertools
+import json
+import ssl
+import sys
+import time
+from functools import partial
+from pathlib import Path
+
+import atoll_client
+from client_drivers import CallFailed, Proxy, PythonDriver, RustDriver
+from cluster import REGIONS, TIMEOUT_SECONDS, Failed, command, until
+from harness import case, check, cli, cli_json, note, request
+
+EAST, WEST, SOUTH = REGIONS
+SOURCES = Path("src/clients")
+SCENARIOS = []
+scenario = SCENARIOS.append
+
+
+class Run(contextlib.ExitStack):
+    """One scenario with one library, in its own namespace."""
+
+    def __init__(self, cluster, driver, namespace):
+        super().__init__()
+        self.cluster, self.driver, self.namespace = cluster, driver, namespace
+        self.east = cluster.nodes[0]
+
+    def client(self, endpoints=None, **settings):
+        urls = [endpoint.url for endpoint in endpoints or self.cluster.nodes]
+        settings = {"timeout": 30, "preferred_region": EAST, **settings}
+        return self.enter_context(
+            contextlib.closing(self.driver(endpoints=urls, namespace=self.namespace, **settings))
+        )
+
+    def proxies(self, tls=None):
+        return [self.enter_context(contextlib.closing(Proxy(node, tls))) for node in self.cluster.nodes]
+
+    def set_links(self, action):
+        for peer in WEST, SOUTH:
+            request(self.east, "POST", f"/v1/cluster/links/{peer}/{action}").close()
+
+    def settle(self):
+        if self.east.process.poll() is not None:
+            self.cluster.start_node(self.east)
+        for node in self.cluster.nodes:
+            until(f"{node.name} is connected", node.is_connected)
+        self.cluster.converge()
+        for node in self.cluster.nodes:
+            until(f"{node.name} is healthy", partial(node.get, "/health/region"))
+
+
+def equal(found, expected):
+    assert found == expected, f"found {found!r:.500}, expected {expected!r:.500}"
+
+
+def fails(code, call, *arguments, **options):
+    try:
+        result = call(*arguments, **options)
+    except CallFailed as error:
+        assert error.code == code, f"expected {code}"
+        return error
+    raise Failed(f"expected {code} for {arguments}, found {result!r}")
+
+
+def changes_until(client, key):
+    """Returns the keys in a watch up to the first change of `key`."""
+    keys, deadline = set(), time.monotonic() + TIMEOUT_SECONDS
+    while key not in keys:
+        check(time.monotonic() < deadline, f"the watch did not deliver {key}")
+        if isinstance(event := client.next_event(), list):
+            keys.add(event[1])
+    return keys
+
+
+@scenario
+def record_types(run):
+    client, largest = run.client(), "".join(map(chr, range(256))) * 4096
+
+    def read():
+        register, field = client.get("k"), client.field("k", "a")
+        return [
+            register and register[0],
+            client.counter("k"),
+            client.contains("k", "a"),
+            field and field[0],
+            client.flag("k"),
+        ]
+
+    client.write(
+        ["put", "k", largest], ["add_members", "k", ["a", "b"]], ["set_fields", "k", {"a": [1], "b": 2}]
+    )
+    client.write(["remove_members", "k", ["b"]], ["remove_fields", "k", ["b"]], ["set_flag", "k", False])
+    equal(client.write(["increment", "k", 2**62], ["increment", "k", 2**62 + 1]), [2**62, 2**63 + 1])
+    equal(read(), [largest, 2**63 + 1, True, [1], False])
+    equal([client.members("k"), client.fields("k")], [["a"], [["a", [1]]]])
+    client.write(*(["delete", kind, "k"] for kind in ["register", "counter", "set", "map", "flag"]))
+    equal(read(), [None, 0, False, None, None])
+    client.write(["put_json", "json", {"a": 1}])
+    value, _, content_type, _ = client.get("json")
+    equal([json.loads(value), content_type], [{"a": 1}, "application/json"])
+    client.write(["put", "brief", "", {"ttl_seconds": [1]}])
+    until("the register expires", lambda: client.get("brief") is None)
+
+
+@scenario
+def unusual_keys(run):
+    """aws/aws-sdk-cpp#1924: URL normalization redirected requests to other keys."""
+    client, keys = (
+        run.client(),
+        ["a//b", "a/../b", "/", "%2F", "a b+c?d#e&f", "é漢😀", "x\n\u2028y", "...", "{}"],
+    )
+    for number, key in enumerate(keys):
+        client.write(["put", key, str(number)], ["add_members", key, [key]])
+        equal(
+            [client.get(key)[0], client.contains(key, key), client.keys("set", key)],
+            [str(number), True, [key]],
+        )
+    client.watch("snapshot", until_caught_up=True)
+    equal({event[1] for event in iter(client.next_event, None) if isinstance(event, list)}, set(keys))
+    for name in "", ".", "..":
+        fails("invalid_name", client.write, ["put", name, ""])
+        fails("invalid_name", client.contains, "set", name)
+
+
+@scenario
+def conditional_batches(run):
+    client = run.client()
+    client.configure({"home_region": WEST})
+    create = ["increment", "{a}:count", 1], ["put", "{a}:name", "1", {"if_absent": []}]
+    client.write(*create, consistency="strong")
+    fails("precondition_failed", client.write, *create, consistency="strong", region=SOUTH, session="")
+    equal(client.counter("{a}:count"), 1)
+    replace = ["put", "{a}:name", "2", {"if_match": [client.get("{a}:name")[1]]}]
+    client.write(replace)
+    fails("precondition_failed", client.write, replace)
+    fails("invalid_request", client.write, ["put", "a", ""], ["put", "b", ""])
+
+
+@scenario
+def pagination(run):
+    client, names = run.client(), [f"{{a}} +{number:04}" for number in range(1200)]
+    for part in names[:600], names[600:]:
+        client.write(*(["set_flag", name, True] for name in part))
+        client.write(["add_members", "all", part])
+        client.write(["set_fields", "all", dict.fromkeys(part)])
+    equal(client.keys("flag", "", region=SOUTH), names)
+    equal(client.members("all"), names)
+    equal(client.fields("all"), [[name, None] for name in names])
+
+
+@scenario
+def sessions_and_siblings(run):
+    client, other = run.client(timeout=6), run.client(timeout=2, preferred_region=WEST)
+    client.configure({"conflict_policy": "siblings"})
+    run.settle()
+    run.set_links("pause")
+    client.write(["put", "k", "a"])
+    other.write(["put", "k", "b"])
+    # A region without the session's write must not serve that key, but can serve other keys.
+    fails("timeout", other.get, "k", region=EAST)
+    fails("timeout", other.keys, "register", "", region=EAST)
+    equal(other.get("unrelated", region=EAST), None)
+    equal(other.get("k", session=client.session_token())[0], "a")
+    run.set_links("resume")
+    run.settle()
+    equal(client.get("k")[3], 2)
+    equal(client.resolve("k"), "ab")
+    equal(client.get("k", region=SOUTH)[::3], ["ab", 0])
+
+
+@scenario
+def concurrent_writes(run):
+    """Azure/azure-sdk-for-python#47256: the session header grew until requests were rejected."""
+    client = run.client()
+    client.concurrently(*(["increment", f"k{number % 50}", 1] for number in range(100)))
+    equal(sum(client.counter(key, region=WEST) for key in client.keys("counter", "", region=WEST)), 100)
+    check(len(client.session_token()) < 400, "the session token grows with the number of requests")
+
+
+@scenario
+def nearest_region(run):
+    east, _, south = proxies = run.proxies()
+    east.delay = south.delay = 0.7
+    run.client(proxies, preferred_region=None).write(["increment", "k", 1])
+    equal([proxy.writes for proxy in proxies], [0, 1, 0])
+
+
+@scenario
+def lost_responses(run):
+    """redis/redis-py#261 and redis/jedis#3187: a retry after a lost response incremented twice."""
+    proxies = run.proxies()
+    responses = [
+        b"",
+        *(
+            b"HTTP/1.1 %d Error\r\nConnection: close\r\nRetry-After: 1\r\n\r\n" % status
+            for status in (502, 429)
+        ),
+    ]
+    proxies[0].on_write, started = partial(next, iter(responses), None), time.monotonic()
+    equal(run.client(proxies).write(["increment", "k", 1]), [1])
+    equal([proxy.writes for proxy in proxies], [4, 0, 0])
+    check(time.monotonic() - started >= 2, "Retry-After was ignored")
+    proxies[0].on_write = lambda: b""
+    fails("outcome_unknown", run.client(proxies, timeout=3).write, ["put", "lock", "", {"if_absent": []}])
+    run.client(proxies).write(["put", "plain", ""])
+    equal(proxies[1].writes + proxies[2].writes, 1)
+
+
+@scenario
+def frozen_watch(run):
+    """etcd-io/etcd#7593: a watch hung on an unresponsive node and missed events."""
+    proxies, writer = run.proxies(), run.client()
+    client = run.client(proxies, timeout=6)
+    client.watch("now", prefix="k")
+    cursor = client.next_event()
+    writer.store_cursor("indexer", cursor)
+    proxies[0].is_frozen = True
+    writer.write(["put", "ignored", ""])
+    writer.write(["put", "k", "\xff"], ["set_fields", "k", {"f": 1}])
+    equal(changes_until(client, "k"), {"k"})
+    for start in ("cursor", cursor), ("consumer", "indexer"):
+        writer.watch(*start, prefix="k", until_caught_up=True)
+        changes = [event for event in iter(writer.next_event, None) if isinstance(event, list)]
+        equal(changes, [["put", "k", None, "\xff"], ["put", "k", "f", 1]])
+    writer.delete_consumer("indexer")
+
+
+@scenario
+def tls_and_token_provider(run):
+    certificates, token_file = run.cluster.certificates, run.cluster.directory / "token"
+    admin = "--auth-key", certificates / "auth.key"
+    old, new = (
+        cli_json(run.east, "key", "create", run.namespace, "--role", "writer", *admin) for _ in range(2)
+    )
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(certificates / "https.pem", certificates / "https.key")
+    proxies = run.proxies(tls)
+    fails("unreachable", run.client(proxies, timeout=1).write, ["increment", "k", 1])
+    client = run.client(proxies, token_file=str(token_file), ca_file=str(certificates / "ca.pem"))
+    token_file.write_text(f"{old['id']}.wrong")
+    fails("unauthenticated", client.get, "k")
+    token_file.write_text(f"{old['id']}.{old['secret']}\n")
+    client.watch("now")
+    client.next_event()
+    token_file.write_text(f"{new['id']}.{new['secret']}\n")
+    cli(run.east, "key", "revoke", old["id"], *admin)
+    client.write(["put", "k", ""])
+    changes_until(client, "k")
+
+
+@scenario
+def object_search(run):
+    client = run.client()
+    run.cluster.create_bucket(run.namespace)
+    client.configure({"search_index": True})
+    for key, environment in {"a/1": "prod", "a/2": "test", "b/1": "prod"}.items():
+        run.east.s3.put_object(Bucket=run.namespace, Key=key, Body=b"abc", Tagging=f"env={environment}")
+    equal(client.search("tag.env=prod size>=3", "a/"), [["a/1", 3, {"env": "prod"}]])
+    fails("invalid_request", client.search, "size>=many", "")
+
+
+def kill_region_in_mid_run(run, consistency):
+    """Kills the client's region after it has applied an increment, but before the client has the response."""
+    proxies, watcher = run.proxies(), run.client()
+    client = run.client(proxies, timeout=9, consistency=consistency)
+    watcher.watch("now")
+    watcher.next_event()
+
+    def work(numbers):
+        for number in numbers:
+            client.write(["put", f"k{number}", str(number)])
+            equal(
+                [client.get(f"k{number}")[0], client.get(f"k{number // 2}")[0]],
+                [str(number), str(number // 2)],
+            )
+            check(client.write(["increment", "total", 1])[0] > number, "an acknowledged increment is missing")
+
+    def kill():
+        run.east.kill()
+        return b""
+
+    work(range(20))
+    if consistency == "local_quorum":
+        # At this level, writes that have not been replicated would be unavailable.
+        run.cluster.converge()
+    proxies[0].on_write = kill
+    error = fails("outcome_unknown", client.write, ["increment", "total", 1])
+    equal([error.region, proxies[1].writes, proxies[2].writes], [EAST, 0, 0])
+    proxies[0].on_write = lambda: None
+    work(range(20, 40))
+    missing = {f"k{number}" for number in range(40)}
+    while missing:
+        missing -= changes_until(watcher, min(missing))
+    run.settle()
+    client.write(["increment", "total", 1], region=error.region, key=error.key)
+    equal([client.counter("total", region=region) for region in REGIONS], [41] * 3)
+
+
+@scenario
+def region_killed_at_local_quorum(run):
+    kill_region_in_mid_run(run, "local_quorum")
+
+
+@scenario
+def region_killed_at_global_quorum(run):
+    kill_region_in_mid_run(run, "global_quorum")
+
+
+def check_documentation(cluster, examples):
+    example = (SOURCES / "rust/examples/quickstart.rs").read_text().split("\n", 2)[2]
+    check(example in (SOURCES / "rust/README.md").read_text(), "the Rust README differs from quickstart.rs")
+    command("env", f"ATOLL_ENDPOINT={','.join(node.url for node in cluster.nodes)}", examples / "quickstart")
+    text = (SOURCES / "python/README.md").read_text() + atoll_client.Write.__doc__
+    for port, node in enumerate(cluster.nodes, 8101):
+        text = text.replace(f"http://127.0.0.1:{port}", node.url)
+    result = doctest.DocTestRunner().run(doctest.DocTestParser().get_doctest(text, {}, "README.md", None, 0))
+    check(result.attempted and not result.failed, "the examples in the Python README failed")
+    command(
+        sys.executable,
+        "-m",
+        "mypy",
+        "--strict",
+        "--cache-dir",
+        cluster.directory / "mypy",
+        SOURCES / "python/atoll_client",
+    )
+
+
+@case
+def clients(sandbox):
+    examples = Path(sandbox.options.atoll).with_name("examples")
+    check(
+        (examples / "scenario_driver").exists(),
+        f"{examples} has no scenario_driver: run `cargo build --examples`",
+    )
+    drivers = {
+        "rust": partial(RustDriver, examples / "scenario_driver"),
+        "python": partial(PythonDriver, atoll_client.Client),
+        "asyncio": partial(PythonDriver, atoll_client.AsyncClient),
+    }
+    cluster = sandbox.cluster("clients", regions=REGIONS)
+    # Access keys require a cluster secret.
+    cluster.kill_all()
+    cluster.run("key", "init", "--dir", cluster.certificates)
+    cluster.tables = '\n[auth]\nanonymous = "admin"\n'
+    cluster.write_config()
+    cluster.start_nodes()
+    cluster.run("certs", "https", "--host", "127.0.0.1", "--dir", cluster.certificates)
+    for function, (library, driver) in itertools.product(SCENARIOS, drivers.items()):
+        name = f"{library}-{function.__name__}".replace("_", "-")
+        note(name)
+        with Run(cluster, driver, name) as run:
+            run.settle()
+            function(run)
+    check_documentation(cluster, examples)
+    return f"{', '.join(drivers)} passed {len(SCENARIOS)} scenarios each, and the README examples ran"

@@ -1,0 +1,247 @@
+"""Console cases, in Chromium. Set SCREENSHOTS to a directory to save an image of every page."""
+
+import os
+import random
+import re
+import shutil
+import urllib.request
+from pathlib import Path
+from urllib.parse import quote, urlencode
+
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import expect, sync_playwright
+
+from cluster import FIRST_PORT, LAST_PORT, REGIONS, Cluster, Skipped, until
+from harness import MIB, case, check, request, table
+
+HOSTILE = "<img src=x onerror=alert(1)>"
+# Names that have broken other consoles: minio/object-browser#876, #1086, #1262 and #2170.
+AWKWARD_NAMES = ("02%20-.mp3", "a b+c&d*#?.txt", "про", HOSTILE)
+# Chromium logs every 4xx and 5xx response, including those for a missing key or a lost region.
+EXPECTED_LOG = re.compile(r"Failed to load resource: .* status of (401|404|503|504)")
+
+
+class Console:
+    """A browser tab that records script errors, CSP violations and alerts."""
+
+    def __init__(self, sandbox, url):
+        if not shutil.which("chromium"):
+            raise Skipped("chromium is not installed")
+        browser = sandbox.enter_context(sync_playwright()).chromium.launch(executable_path=shutil.which("chromium"))
+        self.url, self.errors = url, []
+        self.page = page = browser.new_page(viewport={"width": 1360, "height": 860})
+        sandbox.callback(lambda: page.screenshot(path=sandbox.directory / "last.png"))
+        expect.set_options(timeout=30_000)
+        page.on("pageerror", lambda error: self.errors.append(error.stack))
+        page.on("dialog", lambda dialog: self.errors.append("a script opened a dialog"))
+        page.on("console", lambda log: log.type != "error" or EXPECTED_LOG.match(log.text) or self.errors.append(log.text))
+        page.goto(url)
+
+    def open(self, name, **params):
+        self.page.goto(f"{self.url.rstrip('/')}/#/{name}?{urlencode(params)}")
+
+    def click(self, name, role="button", within=None):
+        (within or self.page).get_by_role(role, name=name, exact=True).first.click()
+
+    def region(self, name):
+        return self.page.get_by_role("region", name=name)
+
+    def submit(self, button, within=None, **values):
+        """Opens a dialog, fills it in and submits it."""
+        self.click(button, within=within)
+        dialog = self.page.wait_for_selector("dialog")
+        for name, value in values.items():
+            self.page.locator(f"dialog [name={name}]").fill(value)
+        self.page.locator("dialog .primary").click()
+        dialog.wait_for_element_state("hidden")
+
+    def copy_result(self):
+        text = self.page.locator("dialog textarea").input_value()
+        self.click("Close")
+        return text
+
+    def shows(self, text, within=None):
+        expect(within or self.page.locator("body")).to_contain_text(text)
+
+    def upload(self, files, content_type):
+        payloads = [{"name": name, "mimeType": content_type, "buffer": data} for name, data in files.items()]
+        self.page.locator("[type=file]").set_input_files(payloads)
+        self.shows(f"Uploaded {len(files)} file")
+
+    def download(self):
+        with self.page.expect_download() as download:
+            self.click("Download", "link")
+        return Path(download.value.path()).read_bytes()
+
+    def sign_in(self, key):
+        self.page.get_by_label("Access key").fill(key)
+        self.click("Sign in")
+        self.shows("Sign out")
+
+    def audit(self, name):
+        """Checks the accessibility and the width of the page in both themes and on a phone."""
+        expect(self.page.locator("#content .loading")).to_have_count(0)
+        self.errors += self.page.get_by_role("alert").all_inner_texts()
+        for variant, scheme, width in (("phone", "light", 390), ("dark", "dark", 1360), ("light", "light", 1360)):
+            self.page.emulate_media(color_scheme=scheme)
+            self.page.set_viewport_size({"width": width, "height": 860})
+            if self.page.evaluate("() => document.documentElement.scrollWidth") > width:
+                self.errors.append(f"{name} ({variant}) scrolls horizontally")
+            for found in Axe().run(self.page, options={"preload": False}).response["violations"]:
+                if found["impact"] in ("serious", "critical"):
+                    self.errors.append(f"{name} ({variant}): {found['id']}: {found['nodes'][0]['html']}")
+            if directory := os.environ.get("SCREENSHOTS"):
+                self.page.screenshot(path=f"{directory}/{name}-{variant}.png")
+
+    def finish(self):
+        check(not self.errors, "\n  ".join(self.errors))
+
+
+def start_dev(sandbox, tables=""):
+    """Runs `atoll dev`, and returns its first node and a console at the URL that it prints."""
+    cluster = Cluster(sandbox.options.atoll, 1, sandbox.directory, REGIONS, random.randrange(FIRST_PORT, LAST_PORT - 1000))
+    cluster.name, cluster.tables = "demo", tables
+    cluster.write_config()
+    process = sandbox.spawn(cluster.atoll, "dev", "--config", cluster.config, "--data", sandbox.directory / "data")
+    for node in cluster.nodes:
+        node.process = process
+    log = sandbox.directory / f"{Path(cluster.atoll).name}.log"
+    url = until("the URL is printed", lambda: re.search(r"http://\S+/console", log.read_text()))[0]
+    until("the regions are connected", lambda: all(node.is_connected() for node in cluster.nodes))
+    return cluster.nodes[0], Console(sandbox, url)
+
+
+@case
+def demo(sandbox):
+    _, console = start_dev(sandbox)
+    console.click("Buckets", "link")
+    console.submit("Create bucket", bucket="photos")
+    data = os.urandom(9 * MIB)
+    console.upload({"multipart.bin": data}, "application/octet-stream")
+    console.click("multipart.bin", "link")
+    check(console.download() == data, "the download differs from the upload")
+    console.click("Overview", "link")
+    console.click("Cut off ap-south")
+    console.shows("Heal ap-south")
+    console.click("Write the same key", "link")
+    for region in ("us-east", "ap-south"):
+        console.submit("Write", console.region(region), value=f"Hello from {region}")
+    console.shows("Hello from us-east", console.region("eu-west"))
+    console.audit("record")
+    console.click("Overview", "link")
+    console.shows("Out of sync")
+    console.audit("overview")
+    console.click("Heal ap-south")
+    console.shows("Converged")
+    console.click("Conflicts", "link")
+    console.shows("Hello from us-east", console.page.locator(".bad pre"))
+    console.audit("conflicts")
+    console.click("Restore losing version")
+    console.click("greeting", "link")
+    for region in REGIONS:
+        console.shows("Hello from us-east", console.region(region))
+    console.finish()
+    return "uploaded a file, partitioned and healed a region, and restored the losing version"
+
+
+@case
+def pages(sandbox):
+    tables = table("backup", name="main", target=sandbox.directory / "backup", region=REGIONS[0])
+    node, console = start_dev(sandbox, tables + table("sink", name="hook", url="http://127.0.0.1:1"))
+    # Editors must not round numbers: pgadmin-org/pgadmin4#10074.
+    big = "9007199254740993"
+    for tab, button, values, expected in (
+        ("counters", "Add", {"amount": big}, f"{int(big):,}"),
+        ("sets", "Add member", {"member": HOSTILE}, HOSTILE),
+        ("maps", "Add field", {"key": "id", "body": f"[{big},1.10]"}, f"[{big},1.10]"),
+    ):
+        console.open("records", namespace="shop", tab=tab, key="a/../b")
+        console.submit(button, console.region("eu-west"), **values)
+        console.shows(expected, console.region("us-east"))
+    console.audit("map")
+    console.open("records", namespace="shop", tab="changes")
+    console.shows("Live")
+    request(node, "PUT", f"/v1/data/shop/registers/{quote(HOSTILE)}", "v").close()
+    console.shows(HOSTILE)
+    console.open("buckets")
+    console.submit("Create bucket", bucket="photos")
+    for number in range(101):
+        node.s3.put_object(Bucket="photos", Key=f"2027/{number:03}.txt", Body=b"text", Tagging=f"n={number}")
+    console.click("Settings", "link")
+    for setting, result in (("Enable versioning", "Suspend versioning"), ("Enable search", "Disable search")):
+        console.click(setting)
+        console.shows(result)
+    console.click("Lifecycle", "link")
+    console.submit("Add rule", id="logs", prefix="logs/", Expiration="30", confirmation="photos")
+    console.open("buckets", bucket="photos", prefix="2027/")
+    console.click("Next page", "link")
+    console.shows("100.txt")
+    for number, (name, params, expected) in enumerate((
+        ("regions", {}, "free of"),
+        ("buckets", {"bucket": "photos", "prefix": "2027/"}, "099.txt"),
+        ("buckets", {"bucket": "photos", "key": "2027/001.txt"}, "Unversioned"),
+        ("buckets", {"bucket": "photos", "tab": "search", "q": "tag.n=42"}, "042.txt"),
+        ("buckets", {"bucket": "photos", "tab": "lifecycle"}, "After 30 days"),
+        ("access", {"tab": "quotas"}, "shop"),
+        ("jobs", {}, "backup/archive"),
+        ("jobs", {"tab": "backups"}, "UTC to"),
+        ("jobs", {"tab": "sinks", "sink": "hook"}, "No dead letters"),
+    )):
+        console.open(name, **params)
+        console.shows(expected)
+        console.audit(f"{name}-{number}")
+    console.finish()
+    return "the pages show real data, without script errors or serious accessibility violations"
+
+
+@case
+def security(sandbox):
+    cluster = sandbox.cluster("production", regions=REGIONS)
+    cluster.create_bucket("confidential")
+    cluster.kill_all()
+    cluster.run("key", "init", "--dir", cluster.certificates)
+    for node in cluster.nodes:
+        cluster.start_node(node)
+    for node in cluster.nodes:
+        until(f"{node.name} is healthy", lambda: node.get("/health/region"))
+    url = cluster.nodes[0].url
+    created = cluster.run("key", "create", "root", "--role", "admin", "--auth-key", cluster.certificates / "auth.key", "--endpoint", url)
+    root = re.search(r"\w+\.[\w-]{30,}", created)[0]
+    console = Console(sandbox, f"{url}/console")
+    console.shows("Access key")
+    console.audit("sign-in")
+    console.sign_in(root)
+    console.open("access", tab="tenants")
+    console.submit("Create tenant", tenant="acme", name="ada")
+    ada = console.copy_result()
+    console.click("Sign out")
+    console.sign_in(ada)
+    console.submit("Create bucket", bucket="files")
+    console.upload({name: (HOSTILE + name).encode() for name in AWKWARD_NAMES}, "text/html")
+    for name in AWKWARD_NAMES:
+        console.click(name, "link")
+        console.shows(HOSTILE + name, console.page.locator("pre"))
+        console.submit("Share")
+        check(urllib.request.urlopen(console.copy_result()).read() == console.download(), f"the link to {name} is wrong")
+        console.submit("Set tag", key="note", value="javascript:alert")
+        console.shows("javascript:alert")
+        console.submit("Delete", confirmation=name)
+    console.shows("No objects here")
+    for name, tab, expected in (("buckets", "", "files"), ("jobs", "", "not available"), ("access", "audit_log", "ada"), ("access", "keys", "Revoke")):
+        console.open(name, tab=tab)
+        console.shows(expected, console.page.locator("main"))
+        expect(console.page.locator("main")).not_to_contain_text(re.compile("confidential|root"))
+    console.audit("keys")
+    console.submit("Revoke", confirmation="ada")
+    console.shows("Your session has ended")
+    console.sign_in(root)
+    cluster.nodes[2].kill()
+    console.open("overview")
+    console.shows("cannot reach ap-south")
+    console.shows("No node responds")
+    console.audit("outage")
+    console.open("records", namespace="shop", key="k")
+    console.submit("Write", console.region("eu-west"), value="still writable")
+    console.shows("still writable", console.region("us-east"))
+    console.finish()
+    return "a tenant sees only its data, hostile text is inert, and a lost region is reported"

@@ -9,6 +9,7 @@ from clients import clients
 from feed import feed
 from notifications import notifications
 from runner import run_all
+from search import search
 from shop import shop
 from sso import sso
 
@@ -22,8 +23,10 @@ CASES = {
     "console-demo": console.demo,
     "console-pages": console.pages,
     "console-security": console.security,
+    "console-nodes": console.nodes,
     "sso": sso,
     "clients": clients,
+    "search": search,
     "shop": shop,
 }
 

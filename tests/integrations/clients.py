@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import atoll_client
+import boto3
 from client_drivers import CallFailed, Proxy, PythonDriver, RustDriver
 from cluster import REGIONS, TIMEOUT_SECONDS, Failed, command, until
 from harness import case, check, cli, cli_json, note, request
@@ -211,6 +212,17 @@ def lost_responses(run):
 
 
 @scenario
+def exceeded_quota_is_final(run):
+    proxies, body = run.proxies(), b'{"code": "quota_exceeded"}'
+    head = b"HTTP/1.1 507 Error\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(body)
+    proxies[0].on_write = lambda: head + body
+    client = run.client(proxies)
+    fails("quota_exceeded", client.write, ["increment", "k", 1])
+    fails("quota_exceeded", client.write, ["put", "k", ""])
+    equal([proxy.writes for proxy in proxies], [2, 0, 0])
+
+
+@scenario
 def frozen_watch(run):
     """etcd-io/etcd#7593: a watch hung on an unresponsive node and missed events."""
     proxies, writer = run.proxies(), run.client()
@@ -255,12 +267,21 @@ def tls_and_token_provider(run):
 @scenario
 def object_search(run):
     client = run.client()
-    run.cluster.create_bucket(run.namespace)
+    # A node with a cluster secret rejects the `anonymous` S3 credentials of the harness.
+    admin = "--auth-key", run.cluster.certificates / "auth.key"
+    access_key = cli_json(run.east, "key", "create", run.namespace, "--role", "admin", *admin)
+    s3 = boto3.Session(access_key["id"], access_key["secret"]).client("s3", endpoint_url=run.east.s3_url)
+    run.settle()
+    s3.create_bucket(Bucket=run.namespace)
     client.configure({"search_index": True})
     for key, environment in {"a/1": "prod", "a/2": "test", "b/1": "prod"}.items():
-        run.east.s3.put_object(Bucket=run.namespace, Key=key, Body=b"abc", Tagging=f"env={environment}")
+        s3.put_object(Bucket=run.namespace, Key=key, Body=b"abc", Tagging=f"env={environment}")
     equal(client.search("tag.env=prod size>=3", "a/"), [["a/1", 3, {"env": "prod"}]])
     fails("invalid_request", client.search, "size>=many", "")
+    run.set_links("pause")
+    isolated = run.client([run.east], timeout=3, consistency="global_quorum")
+    fails("timeout", isolated.search, "size=3", "")
+    run.set_links("resume")
 
 
 def kill_region_in_mid_run(run, consistency):

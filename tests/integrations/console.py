@@ -13,6 +13,7 @@ from playwright.sync_api import expect, sync_playwright
 
 from cluster import FIRST_PORT, LAST_PORT, REGIONS, Cluster, Skipped, until
 from harness import MIB, case, check, request, table
+from sso import Mock, restart, rule
 
 HOSTILE = "<img src=x onerror=alert(1)>"
 # Names that have broken other consoles: minio/object-browser#876, #1086, #1262 and #2170.
@@ -245,3 +246,34 @@ def security(sandbox):
     console.shows("still writable", console.region("us-east"))
     console.finish()
     return "a tenant sees only its data, hostile text is inert, and a lost region is reported"
+
+
+@case
+def nodes(sandbox):
+    cluster = sandbox.cluster("production", regions=REGIONS[:2], nodes=3, partitions=4)
+    # The provider is on another site than the console, which exercises the SameSite cookies.
+    provider = Mock(sandbox, host="localhost")
+    request(provider, "PUT", "/users/ada", {"amr": ["otp"]}).close()
+    cluster.tables = provider.tables + rule('sub = "ada"', role="admin")
+    cluster.write_config()
+    cluster.run("key", "init", "--dir", cluster.certificates)
+    restart(cluster, cluster.nodes)
+    console = Console(sandbox, f"{cluster.nodes[0].url}/console")
+    # The provider's sign-in page loads its style sheet from a CDN.
+    console.page.route("https://**/*", lambda route: route.fulfill(body="", content_type="text/css"))
+    console.page.route("**/favicon.ico", lambda route: route.fulfill(body=""))
+    console.click("Continue with mock", "link")
+    console.page.locator("input[name=sub]").fill("ada")
+    console.click("Authorize")
+    console.shows("3 nodes")
+    console.click("Regions", "link")
+    remote = console.page.locator(f"div[data-key={REGIONS[1]}]")
+    console.click("Drain", within=remote)
+    console.shows("Reactivate", remote)
+    console.audit("nodes")
+    console.click("Reactivate", within=remote)
+    expect(remote).not_to_contain_text("Reactivate")
+    cluster.nodes[-1].kill()
+    console.shows("Unreachable", remote)
+    console.finish()
+    return "signed in through a provider, drained a node in another region, and saw a node fail"

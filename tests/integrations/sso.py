@@ -104,9 +104,9 @@ class Vault:
 class Mock:
     """Provides short sessions with refresh tokens, and no proof of MFA."""
 
-    def __init__(self, sandbox):
+    def __init__(self, sandbox, host="127.0.0.1"):
         port = reserve_port(sandbox)
-        self.url = f"http://127.0.0.1:{port}"
+        self.url = f"http://{host}:{port}"
         sandbox.spawn(sys.executable, "-m", "oidc_provider_mock", "--port", port, "--require-nonce", "true")
         until("the mock provider is ready", lambda: send(f"{self.url}/jwks"))
         secret = sandbox.file("mock.secret", "secret")

@@ -120,12 +120,21 @@ fn check(api: &NativeApi, from: PeerNode, request: &Request, is_over_link: bool)
         );
         return Err(Problem::new(Code::Conflict, detail));
     }
-    // A private node has no authentication only because other machines cannot reach its HTTP port. A
-    // peer can forge the address, so a node certificate must not suffice for administration.
-    let is_private = api.security.access.rules.allowed_hosts.is_some();
+    // Without `auth.key`, any peer can forge a relayed request, including its source address. A node
+    // certificate must not suffice to administer another region (decision 0034).
+    let rules = &api.security.access.rules;
+    let changes_cluster = path.starts_with("/v1/cluster/") && !request.method().is_safe();
+    if rules.auth_key.is_none() && is_cross_region && changes_cluster {
+        let detail = format!(
+            "{local} has no auth.key, so it rejects administrative changes from other regions: send \
+             the request there directly, or create auth.key (docs/guides/security.md)"
+        );
+        return Err(Problem::new(Code::Forbidden, detail));
+    }
+    // A private node has no authentication only because other machines cannot reach its HTTP port.
+    let is_private = rules.allowed_hosts.is_some();
     let address = request.extensions().get::<IpAddr>();
-    let is_change = path.starts_with("/v1/cluster/") && !request.method().is_safe();
-    if is_private && (!address.is_some_and(IpAddr::is_loopback) || (is_cross_region && is_change)) {
+    if is_private && !address.is_some_and(IpAddr::is_loopback) {
         let detail = format!(
             "{local} has no authentication and accepts this request only from its own machine: \
              send the request there directly, or create auth.key (docs/guides/security.md)"

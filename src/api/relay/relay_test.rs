@@ -265,3 +265,19 @@ async fn a_loopback_node_without_authentication_stays_private() {
         assert_eq!(response.status, status, "{target} from {address}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_cannot_administer_another_region_without_auth_key() {
+    let server = TestServer::start().await;
+    for (from, target, is_over_link, is_forbidden) in [
+        ("eu-west", "POST /v1/cluster/scrub", true, true),
+        ("eu-west", "POST /v1/cluster/scrub", false, false),
+        ("us-east", "POST /v1/cluster/scrub", true, false),
+        ("eu-west", "GET /v1/cluster/status", true, false),
+        ("eu-west", PUT, true, false),
+    ] {
+        let api = Arc::clone(&server.node.surface().0.native);
+        let response = inbound::execute(api, peer(from), relayed(target, "192.0.2.7"), is_over_link).await;
+        assert_eq!(response.status == 403, is_forbidden, "{target} from {from}");
+    }
+}

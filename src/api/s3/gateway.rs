@@ -57,7 +57,7 @@ impl Gateway {
 }
 
 /// Overrides the response headers that an uploader could use to have content rendered or cached.
-pub(super) fn confine(headers: &mut HeaderMap) {
+pub(super) fn force_download(headers: &mut HeaderMap) {
     for (name, value) in [
         ("cache-control", "no-store"),
         ("content-disposition", "attachment"),

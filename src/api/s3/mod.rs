@@ -280,7 +280,7 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
         response.headers_mut().remove(header::CONTENT_TYPE);
     }
     match call.gateway() {
-        Some(_) => gateway::confine(response.headers_mut()),
+        Some(_) => gateway::force_download(response.headers_mut()),
         None => cors::allow(call, response).await,
     }
     let is_rejected = response.status().is_client_error() || response.status().is_server_error();

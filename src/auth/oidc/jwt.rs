@@ -66,6 +66,9 @@ impl<'a> Jwt<'a> {
             let seconds = self.claims[name].as_f64()?.min(EPOCH_SECONDS_MAX);
             Some(WallTime::from_millis((seconds * 1000.0) as u64))
         };
+        if !self.claims["nbf"].is_null() && time("nbf").is_none() {
+            return Err(OidcError::Invalid("has a malformed nbf claim"));
+        }
         if time("nbf").is_some_and(|start| start.as_millis() > now.as_millis() + NOT_BEFORE_LEEWAY_MS) {
             return Err(OidcError::Invalid("is not valid yet"));
         }

@@ -14,7 +14,6 @@ const TIMEOUT_MS = 30_000;
 
 /** Creates the error for a failed request. Status 0 means that no response arrived. */
 export function requestError(status, detail) {
-  if (status === 401) dispatchEvent(new Event("unauthenticated"));
   const fallback = status
     ? `The request failed with status ${status}.`
     : `${location.host} is not responding. Check your connection, or use another region's console.`;
@@ -40,8 +39,31 @@ export function withQuery(base, query = {}) {
   return pairs.length ? `${base}?${pairs.join("&")}` : base;
 }
 
+let renewal;
+
+/** Renews the session and returns whether it is valid. Dispatches `sessionended` if it has ended. */
+export function renewSession() {
+  if (!state.session) return false;
+  renewal ??= send("GET", "auth/session")
+    .then(() => true)
+    .catch((error) => {
+      if (error.status === 401) dispatchEvent(new Event("sessionended"));
+      return false;
+    })
+    .finally(() => (renewal = null));
+  return renewal;
+}
+
+/** Repeats a request once if the session had expired, for example while the computer was asleep. */
+export const withRenewal = (attempt) =>
+  attempt().catch(async (error) =>
+    error.status === 401 && (await renewSession()) ? attempt() : Promise.reject(error),
+  );
+
 /** Sends a request below `/v1`. `target` is the `REGION` or `REGION/NODE` that executes it. */
-export async function request(method, url, { query, json, body, headers, target, signal } = {}) {
+export const request = (method, url, options) => withRenewal(() => send(method, url, options));
+
+async function send(method, url, { query, json, body, headers, target, signal } = {}) {
   const response = await fetch(withQuery(`/v1/${url}`, query), {
     method,
     body: json ? JSON.stringify(json) : body,

@@ -1,7 +1,7 @@
 // Entry point: sign-in, navigation and routing. See docs/guides/console.md.
 
 import { accessPage } from "./access.js";
-import { get, isAdmin, remove, request, state, withQuery } from "./api.js";
+import { get, isAdmin, remove, renewSession, request, state, withQuery } from "./api.js";
 import { bucketsPage } from "./buckets.js";
 import { conflictsPage } from "./conflicts.js";
 import { words } from "./format.js";
@@ -187,19 +187,9 @@ async function start() {
   }
 }
 
-let renewal;
-
-/** Renews the session, or shows the sign-in page if it has ended. The banner reports other errors. */
-function renewSession() {
-  if (!state.session) return;
-  renewal ??= get("auth/session")
-    .catch((error) => error.status === 401 && get("auth/providers").then(showSignIn))
-    .finally(() => (renewal = null));
-}
-
 if (localStorage.theme) document.documentElement.dataset.theme = localStorage.theme;
 addEventListener("hashchange", showPage);
-addEventListener("unauthenticated", renewSession);
+addEventListener("sessionended", () => get("auth/providers").then(showSignIn));
 addEventListener("visibilitychange", () => document.hidden || refresh());
 addEventListener("keydown", (event) => {
   if (event.key !== "/" || event.target.closest("input, textarea, dialog")) return;

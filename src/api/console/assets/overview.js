@@ -2,7 +2,20 @@
 
 import { get, nodeStatuses, post, regionNames, state } from "./api.js";
 import { count, duration, number, truncate, words } from "./format.js";
-import { badge, button, card, empty, h, header, link, live, muted, table, toneOf } from "./ui.js";
+import {
+  badge,
+  button,
+  card,
+  empty,
+  h,
+  header,
+  link,
+  live,
+  muted,
+  prose,
+  table,
+  toneOf,
+} from "./ui.js";
 
 const POLL_MS = 2000;
 const SAMPLES_MAX = 90;
@@ -223,7 +236,7 @@ function problems(regions) {
       h("strong", [...new Set(same.map(({ name }) => name))].join(", ")),
       ": ",
       summary,
-      h("p.muted", same[0].remedy),
+      h("p.muted", prose(same[0].remedy)),
     ),
   );
   return card(

@@ -1,6 +1,6 @@
 // Requests to the S3 API, through the same-origin gateway at /v1/s3.
 
-import { path, requestError, withQuery } from "./api.js";
+import { path, requestError, withQuery, withRenewal } from "./api.js";
 
 export function s3Url({ bucket, key, version }, query) {
   const resource = key != null ? path`${bucket}/${key}` : bucket ? path`${bucket}` : "";
@@ -8,7 +8,9 @@ export function s3Url({ bucket, key, version }, query) {
 }
 
 /** Sends a request and returns the completed XMLHttpRequest. `fetch` has no upload progress. */
-export function s3(method, resource, { query, body, headers, onProgress, signal } = {}) {
+export const s3 = (method, resource, options) => withRenewal(() => send(method, resource, options));
+
+function send(method, resource, { query, body, headers, onProgress, signal } = {}) {
   return new Promise((resolve, reject) => {
     signal?.throwIfAborted();
     const xhr = new XMLHttpRequest();

@@ -158,6 +158,9 @@ export const icon = (name) =>
 export const name = (text) => h("bdi.name", visible(text));
 export const muted = (...content) => h("span.muted", content);
 export const code = (content) => h("pre", { tabindex: 0 }, content);
+/** Displays a server message, in which backticks enclose commands and option names. */
+export const prose = (text) =>
+  text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", part) : part));
 export const actions = (...content) => h(".actions", content);
 export const empty = (title, hint) => h(".empty", h("strong", title), hint && h("p", hint));
 export const notice = (tone, content, action) =>

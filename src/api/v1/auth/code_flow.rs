@@ -45,7 +45,8 @@ impl Destination {
             return Self::Loopback { port, challenge };
         }
         let path = request.parameter("return_to").filter(|path| {
-            path.starts_with(CONSOLE_PATH)
+            // The console routes by fragment. Further path segments, such as `..`, could leave it.
+            path.split(['?', '#']).next() == Some(CONSOLE_PATH)
                 && path.len() <= RETURN_PATH_BYTES_MAX
                 && path.bytes().all(|byte| byte.is_ascii_graphic())
         });

@@ -166,6 +166,7 @@ async fn invalid_tokens_are_rejected() {
         (json!({"exp": START_SECONDS}), 401),
         (json!({"exp": null}), 401),
         (json!({"nbf": START_SECONDS + 3000}), 401),
+        (json!({"nbf": "9999999999"}), 401),
         (json!({"sub": ""}), 401),
         (json!({"events": {}}), 401),
         (json!({"groups": []}), 403),
@@ -284,6 +285,8 @@ async fn console_signs_in_with_the_code_flow() {
     for (requested, location) in [
         ("/console/%23/jobs", "/console/#/jobs"),
         ("//evil.example", "/console/"),
+        ("/console/../v1/data/shop/registers/page", "/console/"),
+        ("/console/%252e%252e/v1/data", "/console/"),
     ] {
         let finished = provider
             .sign_in(

@@ -37,7 +37,7 @@ pub(super) async fn restore(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
         .ok_or_else(|| {
             Problem::not_found(format!(
                 "the conflict log of {} has no entry {id}: entries expire, and each region assigns its \
-             own IDs; list the conflicts again",
+                 own IDs; list the conflicts again",
                 api.identity.region
             ))
         })?;

@@ -41,11 +41,11 @@ class Rejected(AtollError):
         self.status = status
         self.code = str(self.problem.get("code", ""))
         self.retry_after = float(retry_after) if retry_after.isdecimal() else 0.0
-        self.is_temporary = status == 429 or status >= 500
+        # An exceeded quota has status 507, but is a definite rejection.
+        is_failure = status >= 500 and self.code != "quota_exceeded"
+        self.is_temporary = status == 429 or is_failure
         reports_outcome = self.code in ("overloaded", "unavailable", "timeout")
-        self.may_have_run = bool(self.problem.get("committed_locally")) or (
-            status >= 500 and not reports_outcome
-        )
+        self.may_have_run = bool(self.problem.get("committed_locally")) or (is_failure and not reports_outcome)
 
     def __str__(self) -> str:
         return f"{self.problem.get('detail', '')} ({self.code or 'unexpected response'}, HTTP {self.status})"

@@ -12,7 +12,7 @@ import httpx
 
 from ._errors import AtollError, Rejected
 from ._executor import Call, Executor, backoff, translated_errors
-from ._session import LISTING, scope_of
+from ._session import LISTING, SEARCH, scope_of
 from ._values import (
     Change,
     Checkpoint,
@@ -129,7 +129,7 @@ class AsyncNamespace:
 
         The bucket must have the `search_index` setting.
         """
-        async for page in self._pages(None, "search", q=query, prefix=prefix):
+        async for page in self._pages(SEARCH, "search", q=query, prefix=prefix):
             for found in page["objects"]:
                 yield from_json(ObjectInfo, found, tags=found.get("tags") or {})
 
@@ -230,7 +230,7 @@ class AsyncNamespace:
                 return None
             raise
 
-    async def _pages(self, scope: str | None, *segments: str, **query: str) -> AsyncGenerator[Any, None]:
+    async def _pages(self, scope: str, *segments: str, **query: str) -> AsyncGenerator[Any, None]:
         after = None
         while True:
             page = await self._executor.run(

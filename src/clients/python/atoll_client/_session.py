@@ -13,6 +13,8 @@ GENERATION_KEYS_MAX = 4096
 
 # The scope of a request that depends on all partitions.
 LISTING = "*"
+# The scope of a search. The client never writes objects, so only imported tokens apply.
+SEARCH = "search"
 
 
 def scope_of(namespace: str, key: str) -> str:
@@ -64,7 +66,7 @@ class Session:
         with self.lock:
             issued = self.by_issuer[issuer]
             issued.all = frontier([*issued.all, token])
-            if scope and scope != LISTING:
+            if scope and scope not in (LISTING, SEARCH):
                 issued.current[scope] = frontier([*issued.current.get(scope, ()), token])
             if len(issued.current) >= GENERATION_KEYS_MAX:
                 issued.evicted = frontier(
@@ -79,6 +81,6 @@ class Session:
             for issuer, issued in self.by_issuer.items():
                 tokens += issued.previous.get(scope, []) + issued.current.get(scope, [])
                 # A region has all the data that it has served.
-                if issuer != region:
+                if issuer != region and scope != SEARCH:
                     tokens += issued.all if scope == LISTING else issued.evicted
         return ",".join(frontier(tokens))

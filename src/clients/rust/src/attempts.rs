@@ -95,7 +95,7 @@ impl<'a> Attempts<'a> {
     /// call.
     pub(crate) async fn retry(&mut self, error: ClientError) -> Result<(), ClientError> {
         self.client.router.report(self.index, &error);
-        let is_internal = matches!(&error, ClientError::Rejected { problem, .. } if problem.status >= 500 && !problem.is_temporary());
+        let is_internal = matches!(&error, ClientError::Rejected { problem, .. } if problem.is_internal());
         if error.may_have_run() || is_internal {
             self.uncertain_region.get_or_insert_with(|| self.region.clone());
         }

@@ -165,7 +165,7 @@ impl Namespace {
         let path = self
             .path(["search"])
             .map(|path| path.query("q", query).query("prefix", prefix));
-        self.pages::<Vec<_>>(path, Scope::None)
+        self.pages::<Vec<_>>(path, Scope::Search)
     }
 
     /// Streams the change feed, and resumes it in any region after a failure.

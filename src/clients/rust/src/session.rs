@@ -17,6 +17,8 @@ pub(crate) enum Scope {
     /// The records that share a namespace and a hash tag, and therefore a partition.
     Group(String),
     Listing,
+    /// Objects, which the client never writes. Only imported tokens apply.
+    Search,
     /// No records.
     None,
 }
@@ -124,7 +126,7 @@ impl Session {
                     frontiers.extend(is_remote.then_some(&issued.evicted));
                 }
                 Scope::Listing => frontiers.extend(is_remote.then_some(&issued.all)),
-                Scope::None => {}
+                Scope::Search | Scope::None => {}
             }
         }
         let mut merged = Frontier::default();

@@ -87,6 +87,12 @@ impl Problem {
         matches!(self.status, 429 | 502 | 503 | 504)
     }
 
+    /// Returns whether the server failed without reporting an outcome. An exceeded quota has status
+    /// 507, but is a definite rejection.
+    pub(crate) fn is_internal(&self) -> bool {
+        self.status >= 500 && !self.is_temporary() && self.code != "quota_exceeded"
+    }
+
     /// Returns whether the request may have taken effect despite the error. This includes transient
     /// errors from a proxy, which may have timed out while the node executed the request.
     pub fn may_have_run(&self) -> bool {

@@ -1,5 +1,6 @@
 """Console cases, in Chromium. Set SCREENSHOTS to a directory to save an image of every page."""
 
+import gzip
 import os
 import random
 import re
@@ -191,6 +192,17 @@ def pages(sandbox):
         console.open(name, **params)
         console.shows(expected)
         console.audit(f"{name}-{number}")
+    console.open("buckets", bucket="photos", tab="search", q="tag.n=42")
+    console.shows("042.txt")
+    node.s3.put_object(Bucket="photos", Key="zipped", Body=gzip.compress(b"text"), ContentEncoding="gzip", Tagging="n=42", Metadata={"by": "=?UTF-8?B?Wm/Dqw==?="})
+    console.page.get_by_role("searchbox").press("Enter")
+    console.click("zipped", "link")
+    for expected in ("This object is compressed", "Zoë"):
+        console.shows(expected)
+    console.open("buckets")
+    console.click("Create bucket")
+    console.page.keyboard.type("photos\n")
+    console.shows("already exists")
     console.finish()
     return "the pages show real data, without script errors or serious accessibility violations"
 
@@ -211,6 +223,8 @@ def security(sandbox):
     console = Console(sandbox, f"{url}/console")
     console.shows("Access key")
     console.audit("sign-in")
+    console.page.goto(f"{url}/console/?login_error=Call+this+number")
+    console.shows("The sign-in failed. Try again.")
     console.sign_in(root)
     console.open("access", tab="tenants")
     console.submit("Create tenant", tenant="acme", name="ada")

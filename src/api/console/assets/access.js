@@ -158,7 +158,8 @@ async function editQuota(namespace) {
     ["quota_records", "Keys", 1],
     ...(namespace.endsWith("/") ? [["rate", "Requests per second", 1]] : []),
   ];
-  const current = (key, unit) => (stored[key] == null ? "" : String(stored[key] / unit));
+  const current = (key, unit) =>
+    stored[key] == null ? "" : String(+(stored[key] / unit).toFixed(9));
   dialog(
     `Limits of ${namespace}`,
     limits.map(([key, label, unit]) =>

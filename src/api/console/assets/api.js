@@ -77,6 +77,11 @@ async function send(method, url, { query, json, body, headers, target, signal } 
     signal: signal ?? AbortSignal.timeout(TIMEOUT_MS),
   }).catch(() => Promise.reject(requestError(0)));
   if (response.status < 400) return response;
+  if (response.status === 412)
+    throw requestError(
+      412,
+      "Nothing was saved, because the value already exists or has changed. Close the editor to see it.",
+    );
   throw requestError(response.status, (await response.json().catch(() => ({}))).detail);
 }
 

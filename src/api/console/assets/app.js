@@ -126,10 +126,18 @@ function shell() {
   );
 }
 
+/** Returns the reason for a failed sign-in that this tab started. A link could contain any text. */
+function takeLoginError() {
+  const wasStarted = sessionStorage.loginStarted;
+  delete sessionStorage.loginStarted;
+  const reason = new URLSearchParams(location.search).get("login_error");
+  return reason && (wasStarted ? reason : "The sign-in failed. Try again.");
+}
+
 function showSignIn({ providers, access_keys }) {
   const problem = state.session
     ? state.session.kind !== "anonymous" && "Your session has ended. Sign in again."
-    : new URLSearchParams(location.search).get("login_error");
+    : takeLoginError();
   state.session = null;
   dispatchEvent(new Event("hashchange"));
   document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
@@ -139,7 +147,10 @@ function showSignIn({ providers, access_keys }) {
   const provider = ({ name, display_name }) =>
     h(
       "a.button.primary",
-      { href: withQuery("/v1/auth/login", { provider: name, return_to: returnTo }) },
+      {
+        href: withQuery("/v1/auth/login", { provider: name, return_to: returnTo }),
+        onclick: () => (sessionStorage.loginStarted = true),
+      },
       `Continue with ${display_name}`,
     );
   const key = field("key", "Access key", {
@@ -172,6 +183,7 @@ async function start() {
     const options = await get("auth/providers");
     if (!options.signed_in || location.search.includes("login_error")) return showSignIn(options);
     state.hasAccessKeys = options.access_keys;
+    delete sessionStorage.loginStarted;
     const session = await get("auth/session");
     Object.assign(state, { session, topology: await get("topology") });
     app.replaceChildren(shell());

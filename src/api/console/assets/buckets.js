@@ -96,7 +96,14 @@ function createBucket() {
   dialog(
     "Create bucket",
     nameField,
-    ({ bucket }) => s3("PUT", { bucket }).then(() => go("buckets", { bucket })),
+    async ({ bucket }) => {
+      // CreateBucket also succeeds if the caller already owns the bucket. Listing may be denied.
+      const existing = await getXml({}, { prefix: bucket }).catch(() => null);
+      if (all(existing, "Bucket").some((entry) => text(entry, "Name") === bucket))
+        throw new Error(`The bucket ${bucket} already exists. Choose another name.`);
+      await s3("PUT", { bucket });
+      go("buckets", { bucket });
+    },
     { label: "Create" },
   );
 }

@@ -84,7 +84,7 @@ async function details(object) {
     "ETag",
   ].map((header) => head.getResponseHeader(header));
   const metadata = [...head.getAllResponseHeaders().matchAll(/^x-amz-meta-(.*?): (.*)$/gm)].map(
-    ([, key, value]) => [`meta.${key}`, name(value)],
+    ([, key, value]) => [`meta.${key}`, name(decodeMetadata(value))],
   );
   return h(
     ".split",
@@ -92,7 +92,10 @@ async function details(object) {
     card(
       "Preview",
       null,
-      live(() => preview(object, Number(size), type)),
+      // Browsers cannot decode a range of a compressed response.
+      head.getResponseHeader("Content-Encoding")
+        ? empty("This object is compressed", "Download it to see its content.")
+        : live(() => preview(object, Number(size), type?.split(";")[0].trim().toLowerCase())),
     ),
     h(
       ".stack",
@@ -105,7 +108,7 @@ async function details(object) {
             Size: bytes(Number(size)),
             Type: type,
             Modified: time(modified),
-            ETag: h("code", etag),
+            ETag: h("code", etag?.replaceAll('"', "")),
             Version: object.version,
             ...Object.fromEntries(metadata),
           }),
@@ -115,6 +118,14 @@ async function details(object) {
     ),
   );
 }
+
+/** Decodes the encoded words (RFC 2047) in which S3 returns non-ASCII metadata. */
+const decodeMetadata = (value) =>
+  value.replace(
+    /=\?UTF-8\?B\?((?:[a-z\d+/]{4})*(?:[a-z\d+/]{2}==|[a-z\d+/]{3}=)?)\?= ?/gi,
+    (_, word) =>
+      new TextDecoder().decode(Uint8Array.from(atob(word), (byte) => byte.charCodeAt(0))),
+  );
 
 async function preview({ bucket, key, version }, size, type) {
   if (!size) return empty("This object is empty");

@@ -62,7 +62,7 @@ async function overview() {
         healthy === regions.length ? "good" : "warn",
       ),
       convergence(regions),
-      tile("Requests per second", number(rate), sparkline(samples.map((sample) => sample.rate))),
+      tile("Requests/s", number(rate), sparkline(samples.map((sample) => sample.rate))),
       tile(
         "Mean latency",
         duration(latencyMs),
@@ -230,18 +230,15 @@ function problems(regions) {
       (problem) => ({ name, ...problem }),
     );
   });
-  const items = [...Map.groupBy(found, ({ summary }) => summary)].map(([summary, same]) =>
-    h(
-      "li",
-      h("strong", [...new Set(same.map(({ name }) => name))].join(", ")),
-      ": ",
-      summary,
-      h("p.muted", prose(same[0].remedy)),
-    ),
+  const line = ([summary, same]) =>
+    h("", h("strong", [...new Set(same.map(({ name }) => name))].join(", ")), ": ", summary);
+  const summaries = (list) => [...Map.groupBy(list, ({ summary }) => summary)];
+  const items = [...Map.groupBy(found, ({ remedy }) => remedy)].map(([remedy, same]) =>
+    h("li", summaries(same).map(line), h("p.muted", prose(remedy))),
   );
   return card(
     "Problems",
-    items.length > 0 && badge(String(items.length), "warn"),
+    items.length > 0 && badge(String(summaries(found).length), "warn"),
     items.length
       ? h("ul.problems", { tabindex: 0, "aria-label": "Problems" }, items)
       : empty("No active problems"),

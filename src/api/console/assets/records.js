@@ -212,6 +212,8 @@ function settings({ namespace }) {
           }),
         ),
         (values) => {
+          if (values.default_consistency === "strong" && !values.home_region)
+            throw new Error("Strong consistency requires a home region. Choose one.");
           const changed = Object.entries(values).filter(([key, value]) => value !== current(key));
           return put(url, {
             json: Object.fromEntries(changed.map(([key, value]) => [key, value || null])),

@@ -142,7 +142,7 @@ async function details(target) {
           )),
     }),
     table(statuses[0].peers, {
-      "Link to": (peer) => peer.region,
+      Link: (peer) => `${target} → ${peer.region}`,
       State: (peer) => [badge(peer.link), peer.link !== "up" && h("p.muted", peer.last_error)],
       Lag: (peer) => duration(peer.lag_ms),
       Backlog: (peer) => count(peer.backlog_changes, "change"),

@@ -65,7 +65,11 @@ export function live(render, everyMs) {
       notice("bad", error.message, button("Retry", element.refresh)),
     );
     if (run !== latestRun) return;
+    const hadFocus = element.contains(document.activeElement);
     patch(element, content);
+    // Keeps keyboard users in this view if the focused row was replaced.
+    if (hadFocus && !element.contains(document.activeElement))
+      element.querySelector("a, button")?.focus({ preventScroll: true });
     if (everyMs && !document.hidden) timer = setTimeout(element.refresh, everyMs);
   };
   setTimeout(element.refresh);
@@ -114,7 +118,9 @@ export function pager(next) {
 export function filter(name, label, placeholder = label) {
   const onsubmit = (event) => {
     event.preventDefault();
+    const previous = location.hash;
     location.assign(hrefWith({ [name]: event.target.elements[name].value }));
+    if (location.hash === previous) refresh();
   };
   const value = route().params[name];
   return h(

@@ -5,7 +5,7 @@ import json
 import secrets
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, get_args
 from urllib.parse import quote, urlencode
 
 import httpx
@@ -108,6 +108,8 @@ class AsyncNamespace:
 
     async def keys(self, record_type: RecordType, prefix: str = "") -> AsyncGenerator[ListedKey, None]:
         """Lists the keys of one record type that start with `prefix`, in byte order."""
+        if record_type not in get_args(RecordType):
+            raise ValueError(f"unknown record type {record_type!r}: use one of {get_args(RecordType)}")
         async for page in self._pages(LISTING, f"{record_type}s", prefix=prefix):
             for listed in page["keys"]:
                 yield from_json(ListedKey, listed)

@@ -19,8 +19,13 @@ pub struct CatalogLoader {
 }
 
 impl CatalogLoader {
-    fn catalogs(&self) -> [&dyn Catalog; 3] {
-        [&*self.namespaces, &*self.access, &self.namespaces.restore]
+    fn catalogs(&self) -> [&dyn Catalog; 4] {
+        [
+            &*self.namespaces,
+            &*self.access,
+            &self.namespaces.restore,
+            &self.namespaces.dns_drains,
+        ]
     }
 
     /// Reloads changed system records into the catalogs.

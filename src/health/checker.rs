@@ -93,10 +93,14 @@ impl HealthChecker {
         blockers.extend(lost_majority(&region.failures));
         let failing = self.workers.failing();
         blockers.extend(worker_reasons(&failing, true));
+        let mut warnings = worker_reasons(&failing, false);
+        let (local, peers) = (self.identity.region, &self.peers);
+        let takeover = peers.takeover.observe(local, peers, &self.partitions, now);
+        warnings.extend(takeover.map(str::to_owned));
         let inputs = HealthInputs {
             is_empty,
             blockers,
-            warnings: worker_reasons(&failing, false),
+            warnings,
             commit,
             missing: self.missing_changes(),
             diverged: self

@@ -37,6 +37,7 @@ static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         "console.css",
         "diff.js",
         "format.js",
+        "handlers.js",
         "icon.svg",
         "index.html",
         "jobs.js",

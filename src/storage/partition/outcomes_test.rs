@@ -133,6 +133,7 @@ fn add(key: &str, amount: i64, fingerprint: u8) -> Transaction {
         idempotency: Some(Idempotency {
             scope: scope(key),
             fingerprint: Fingerprint([fingerprint; 32]),
+            pin_to: None,
         }),
     }
 }

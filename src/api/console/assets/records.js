@@ -14,6 +14,7 @@ import {
   request,
 } from "./api.js";
 import { bytes, number, time, truncate } from "./format.js";
+import { handlersCard } from "./handlers.js";
 import { RECORD_TYPES, recordPage } from "./record.js";
 import {
   badge,
@@ -58,7 +59,15 @@ export function recordsPage(params) {
   const lists = Object.keys(RECORD_TYPES).map((tab) => [tab, () => keyList({ ...params, tab })]);
   return [
     header(name(namespace), [link("Records", "records"), " / ", namespace], open),
-    tabs(params, { namespace }, { ...Object.fromEntries(lists), changes, settings }),
+    tabs(
+      params,
+      { namespace },
+      {
+        ...Object.fromEntries(lists),
+        changes,
+        settings: () => [settings(params), handlersCard(namespace)],
+      },
+    ),
   ];
 }
 
@@ -115,7 +124,7 @@ function keyList({ namespace, tab, prefix, after }) {
             Version: (row) => h("code", row.version),
           }),
         },
-        empty(`No ${tab} here`, RECORD_TYPES[tab].description),
+        empty(`No ${tab.replace("_", " ")} here`, RECORD_TYPES[tab].description),
       ),
       pager(page.next),
     ];
@@ -190,7 +199,7 @@ const eventTable = (events) =>
 function settings({ namespace }) {
   const url = path`data/${namespace}`;
   const choices = [
-    ["conflict_policy", "Conflict policy", ["lww", "siblings"]],
+    ["conflict_policy", "Conflict policy", null, "lww, siblings or custom:HANDLER"],
     [
       "default_consistency",
       "Default consistency",
@@ -205,10 +214,11 @@ function settings({ namespace }) {
     const edit = () =>
       dialog(
         "Edit settings",
-        choices.map(([key, label, options]) =>
+        choices.map(([key, label, options, hint]) =>
           field(key, label, {
             value: current(key),
-            options: [...new Set([...options, current(key)])],
+            hint,
+            options: options && [...new Set([...options, current(key)])],
           }),
         ),
         (values) => {

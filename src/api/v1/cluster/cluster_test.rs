@@ -64,6 +64,7 @@ fn status_serializes_all_fields() {
             partitions: vec![PartitionId(0)],
         }],
         peers: vec![PeerView {
+            via: Vec::new(),
             region: "eu-west".parse().unwrap(),
             state: RegionState::Degraded,
             link: LinkState::Up,

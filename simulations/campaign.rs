@@ -17,7 +17,6 @@ use crate::regions;
 use crate::rollback;
 use crate::run::{Report, run};
 use crate::splits;
-use crate::tickets;
 use crate::world::recorder::Events;
 
 /// Number of trailing trace events printed for a failed seed.
@@ -156,8 +155,6 @@ pub enum Campaign {
     Regions,
     /// Regions that are decommissioned or evicted.
     Departures,
-    /// Sales from a bounded counter.
-    Tickets,
 }
 
 impl Campaign {
@@ -171,7 +168,6 @@ impl Campaign {
             Self::Splits => splits::mix(seed),
             Self::LostQuorums => lost_quorum::mix(seed),
             Self::Regions => regions::mix(seed),
-            Self::Tickets => tickets::mix(seed),
             Self::Departures => departures::mix(seed),
         }
     }
@@ -185,7 +181,6 @@ impl Campaign {
             Self::Splits => (&splits::REQUIRED, 3 * splits::CYCLE),
             Self::LostQuorums => (&lost_quorum::REQUIRED, lost_quorum::SEEDS_THAT_REACH_ALL),
             Self::Regions => (&regions::REQUIRED, regions::SEEDS_THAT_REACH_ALL),
-            Self::Tickets => (&tickets::REQUIRED, tickets::SEEDS_THAT_REACH_ALL),
             Self::Departures => (&departures::REQUIRED, departures::SEEDS_THAT_REACH_ALL),
         }
     }
@@ -389,7 +384,6 @@ pub fn show_failure(report: &Report) {
         _ if report.is_split_campaign => " --splits".to_owned(),
         _ if report.is_quorum_lost => " --lost-quorums".to_owned(),
         _ if report.is_region_campaign => " --regions".to_owned(),
-        _ if report.is_sale => " --tickets".to_owned(),
         _ if report.is_departure => " --departures".to_owned(),
         _ if report.is_rollback => " --rollbacks".to_owned(),
         1 => String::new(),

@@ -6,7 +6,6 @@
 //! ```text
 //! lab
 //! cli
-//! dns
 //! node
 //! api
 //! backup sinks
@@ -17,7 +16,7 @@
 //! replication region
 //! partition peers
 //! raft health catalog
-//! admission topology auth merge
+//! admission topology auth
 //! storage transport
 //! supervision
 //! telemetry
@@ -54,8 +53,6 @@ pub mod cli;
 #[cfg(feature = "node")]
 pub mod coordinator;
 #[cfg(feature = "node")]
-mod dns;
-#[cfg(feature = "node")]
 pub mod erasure;
 #[cfg(feature = "node")]
 pub mod feeds;
@@ -68,8 +65,6 @@ pub mod health;
 pub mod lab;
 #[cfg(feature = "node")]
 pub mod maintenance;
-#[cfg(feature = "node")]
-pub mod merge;
 #[cfg(feature = "node")]
 pub mod node;
 #[cfg(feature = "node")]

@@ -387,19 +387,3 @@ groups:
         annotations:
           summary: "The global load balancer is routing {{ $labels.server }} clients to other regions"
           runbook_url: docs/operations/alerts.md#atollregionoutofrotation
-
-      - alert: AtollNameServerDown
-        expr: up{job="dns"} == 0
-        for: 30s
-        labels: {severity: page}
-        annotations:
-          summary: "Name server {{ $labels.instance }} is down"
-          runbook_url: docs/operations/alerts.md#atollnameserverdown
-
-      - alert: AtollDnsProbesFailing
-        expr: atoll_dns_healthy_addresses == 0 and atoll_dns_drained == 0
-        for: 1m
-        labels: {severity: page}
-        annotations:
-          summary: "{{ $labels.region }} fails the probes of name server {{ $labels.instance }}"
-          runbook_url: docs/operations/alerts.md#atolldnsprobesfailing

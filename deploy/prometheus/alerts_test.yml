@@ -403,18 +403,3 @@ tests:
             exp_annotations:
               summary: Sink events has dead letters
               runbook_url: docs/operations/alerts.md#atollsinkdeadletters
-
-  - name: DNS probes fail in a region that is not drained
-    interval: 1m
-    input_series:
-      - {series: 'atoll_dns_healthy_addresses{instance="ns1", region="us-east"}', values: "0x9"}
-      - {series: 'atoll_dns_drained{instance="ns1", region="us-east"}', values: "1x4 0x4"}
-    alert_rule_test:
-      - {eval_time: 4m, alertname: AtollDnsProbesFailing, exp_alerts: []}
-      - eval_time: 8m
-        alertname: AtollDnsProbesFailing
-        exp_alerts:
-          - exp_labels: {severity: page, instance: ns1, region: us-east}
-            exp_annotations:
-              summary: us-east fails the probes of name server ns1
-              runbook_url: docs/operations/alerts.md#atolldnsprobesfailing

@@ -59,12 +59,10 @@ pub enum Queue {
     /// Writes forwarded to a partition leader. They share a limited number of RPC slots with Raft
     /// traffic, and each permit represents one slot.
     ForwardedWrites,
-    /// Merge handlers that are being compiled or executed.
-    Merges,
 }
 
 impl Queue {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 10] = [
         Self::Uploads,
         Self::StoredChunks,
         Self::ReadChunks,
@@ -75,7 +73,6 @@ impl Queue {
         Self::CatchUps,
         Self::ForwardedRequests,
         Self::ForwardedWrites,
-        Self::Merges,
     ];
 
     /// Returns the queue's name, as used in metrics and documentation, and its number of permits
@@ -92,7 +89,6 @@ impl Queue {
             Self::CatchUps => ("catch_ups", limits::CATCH_UPS_MAX),
             Self::ForwardedRequests => ("forwarded_requests", limits::FORWARDED_REQUESTS_MAX),
             Self::ForwardedWrites => ("forwarded_writes", limits::FORWARDED_WRITE_SLOTS_MAX),
-            Self::Merges => ("merges", limits::MERGES_MAX),
         }
     }
 

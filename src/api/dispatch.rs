@@ -24,7 +24,7 @@ use crate::api::audit::AuditTrail;
 use crate::api::body::RequestBody;
 use crate::api::credentials::Identity;
 use crate::api::endpoints::{Handler, RouteMatch, Verb};
-use crate::api::headers::{ATOLL_EXPECT_REGION, ATOLL_REGION};
+use crate::api::headers::ATOLL_REGION;
 use crate::api::http_request::{self, HttpRequest};
 use crate::api::observer::RequestObserver;
 use crate::api::problem::{Code, HttpResult, Problem};
@@ -173,7 +173,6 @@ async fn run(
     let Some(verb) = routed.verb.filter(|verb| endpoint.accepts(*verb)) else {
         return Err(method_not_allowed(&parts.method, endpoint.path));
     };
-    check_region(api, parts)?;
     if let Handler::Auth(_, handle) = endpoint.handler {
         return Box::pin(auth::handle(api, (endpoint, handle), parts, body)).await;
     }
@@ -210,23 +209,6 @@ async fn run(
         admission: None,
     };
     execute(api, &http, &parts.extensions, body).await
-}
-
-/// Enforces `Atoll-Expect-Region` on the node that the client contacted. The header prevents a retry
-/// through a global name from running in a region that does not have its idempotency key.
-fn check_region(api: &NativeApi, parts: &Parts) -> Result<(), Problem> {
-    let mut expected = parts.headers.get_all(&ATOLL_EXPECT_REGION).iter();
-    if expected.all(|region| *region == api.region_header)
-        || parts.extensions.get::<relay::RelayedBy>().is_some()
-    {
-        return Ok(());
-    }
-    let detail = format!(
-        "the request arrived in {}, which differs from Atoll-Expect-Region, so nothing was changed: \
-         use an endpoint of the expected region",
-        api.data.identity.region
-    );
-    Err(Problem::new(Code::WrongRegion, detail))
 }
 
 /// Passes an authorized request to its handler, or to the node that `Atoll-Target` selects.

@@ -43,8 +43,6 @@ mod http_request;
 mod keys_test;
 #[cfg(test)]
 mod limits_test;
-#[cfg(test)]
-mod merge_handlers_test;
 mod observer;
 mod openapi;
 pub(crate) mod path;

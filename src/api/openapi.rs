@@ -193,11 +193,6 @@ const DATA_HEADERS: &[Parameter] = &[
          fails with 503",
     ),
     Text(
-        "Atoll-Expect-Region",
-        "Any other region that receives the request rejects it with 421. Makes retries through a \
-         global name safe, because idempotency keys are local to a region",
-    ),
-    Text(
         "traceparent",
         "The trace that the request is part of (W3C Trace Context). Invalid values are ignored",
     ),
@@ -320,12 +315,7 @@ fn response_headers(endpoint: &Endpoint) -> Value {
     add(
         endpoint.is_register(),
         "Atoll-Context",
-        "Unless the policy is `lww`: the causal context to send with the next write",
-    );
-    add(
-        endpoint.is_register() && !writes,
-        "Atoll-Merged-By",
-        "The merge handler, if it computed the value from several siblings",
+        "With the `siblings` policy: the causal context to send with the next write",
     );
     add(
         is_admitted && writes,
@@ -416,11 +406,6 @@ fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
             Code::Conflict,
             "`conflict`: the request conflicts with the stored state, or the idempotency key was \
              used for a different request",
-        ),
-        (
-            is_admitted,
-            Code::WrongRegion,
-            "`wrong_region`: this is not the region in `Atoll-Expect-Region`; nothing was changed",
         ),
         (
             has_body,

@@ -41,8 +41,6 @@ pub(crate) enum Code {
     TooLarge,
     UriTooLong,
     HeadersTooLarge,
-    /// The request arrived in a region other than the one in `Atoll-Expect-Region`.
-    WrongRegion,
     /// An internal error occurred on this node.
     Internal,
     /// The node is at capacity.
@@ -54,10 +52,6 @@ pub(crate) enum Code {
     Timeout,
     /// The namespace or tenant has reached its storage quota.
     QuotaExceeded,
-    /// A bounded counter would drop below its floor.
-    SoldOut,
-    /// The remaining rights of a bounded counter are unreachable or frozen.
-    RightsUnavailable,
 }
 
 impl Code {
@@ -131,11 +125,6 @@ impl Code {
                 StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
                 "The request headers are too large",
             ),
-            Self::WrongRegion => (
-                "wrong_region",
-                StatusCode::MISDIRECTED_REQUEST,
-                "The request arrived in another region",
-            ),
             Self::Internal => ("internal", StatusCode::INTERNAL_SERVER_ERROR, "Internal error"),
             Self::Overloaded => (
                 "overloaded",
@@ -151,12 +140,6 @@ impl Code {
                 "timeout",
                 StatusCode::GATEWAY_TIMEOUT,
                 "The outcome is not known yet",
-            ),
-            Self::SoldOut => ("sold_out", StatusCode::CONFLICT, "Sold out"),
-            Self::RightsUnavailable => (
-                "rights_unavailable",
-                StatusCode::SERVICE_UNAVAILABLE,
-                "The remaining rights are unavailable",
             ),
             Self::QuotaExceeded => (
                 "quota_exceeded",
@@ -324,7 +307,6 @@ pub(crate) struct ProblemSchema {
     status: u16,
     /// `invalid_request`, `unauthenticated`, `forbidden`, `not_found`, `method_not_allowed`,
     /// `request_timeout`, `conflict`, `precondition_failed`, `too_large`, `too_many_requests`,
-    /// `sold_out`, `rights_unavailable`,
     /// `internal`, `overloaded`, `unavailable`, `timeout` or `quota_exceeded`.
     code: String,
     /// A description of the failure and how to resolve it.

@@ -13,12 +13,9 @@ fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
     let others = [
         cluster::ENDPOINTS,
         cluster::departures::ENDPOINTS,
-        cluster::roles::ENDPOINTS,
         cluster::backups::ENDPOINTS,
         cluster::consumers::ENDPOINTS,
         cluster::sinks::ENDPOINTS,
-        cluster::merge_handlers::ENDPOINTS,
-        cluster::dns::ENDPOINTS,
         topology::ENDPOINTS,
         auth::ENDPOINTS,
         health::ENDPOINTS,

@@ -15,16 +15,13 @@ use crate::catalog::authorizer::Authorizer;
 use crate::catalog::key_usage::RateLimiter;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::config::SinkConfig;
-use crate::config::dns::DnsConfig;
 use crate::coordinator::access_keys::AccessKeys;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::audit_head::AuditHeads;
 use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::departures::Departures;
 use crate::coordinator::executor::Executor;
-use crate::coordinator::iam::IamRecords;
 use crate::coordinator::inspector::Inspector;
-use crate::coordinator::merge_handlers::MergeHandlers;
 use crate::coordinator::node_admin::NodeAdmin;
 use crate::coordinator::region_admin::RegionAdmin;
 use crate::coordinator::regions::Regions;
@@ -35,7 +32,6 @@ use crate::erasure::Erasures;
 use crate::feeds::Feeds;
 use crate::health::status::StatusReporter;
 use crate::model::ids::RegionId;
-use crate::model::region_list::Secondary;
 use crate::objects::{MissingObjects, Objects};
 use crate::ports::clock::ClusterClock;
 use crate::ports::entropy::Entropy;
@@ -56,15 +52,12 @@ pub(crate) struct ApiSettings {
     pub(crate) body_timeout: Duration,
     /// URL of the native API of every node in `regions.toml`, with the node's region.
     pub(crate) node_urls: Vec<(RegionId, String)>,
-    /// The secondaries in `regions.toml`.
-    pub(crate) secondaries: BTreeMap<RegionId, Secondary>,
     /// Zones in `regions.toml`, by node name.
     pub(crate) zones: BTreeMap<String, String>,
     /// URL of this node's S3 endpoint. `None` if S3 is disabled.
     pub(crate) s3_url: Option<String>,
-    /// Base domains for virtual-hosted-style S3 requests. The first match applies.
-    pub(crate) s3_domains: Vec<String>,
-    pub(crate) dns: Option<DnsConfig>,
+    /// Base domain for virtual-hosted-style S3 requests. `None` allows only path-style requests.
+    pub(crate) s3_domain: Option<String>,
     /// Whether bucket names are unique across the cluster rather than per tenant.
     pub(crate) s3_global_names: bool,
     /// Whether new S3 buckets have ACLs enabled by default.
@@ -98,7 +91,6 @@ pub(crate) struct DataApi {
     pub(crate) executor: Arc<Executor>,
     pub(crate) access_keys: Arc<AccessKeys>,
     pub(crate) settings_store: Arc<SettingsStore>,
-    pub(crate) merge_handlers: Arc<MergeHandlers>,
     pub(crate) security: Arc<Security>,
     pub(crate) feeds: Arc<Feeds>,
 }
@@ -116,7 +108,6 @@ pub(crate) struct ClusterApi {
     pub(crate) regions: Arc<Regions>,
     pub(crate) access_keys: Arc<AccessKeys>,
     pub(crate) audit_heads: Arc<AuditHeads>,
-    pub(crate) iam: Arc<IamRecords>,
     pub(crate) departures: Arc<Departures>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
     pub(crate) inspector: Arc<Inspector>,
@@ -125,7 +116,6 @@ pub(crate) struct ClusterApi {
     pub(crate) security: Arc<Security>,
     pub(crate) region_admin: Arc<RegionAdmin>,
     pub(crate) erasures: Arc<Erasures>,
-    pub(crate) merge_handlers: Arc<MergeHandlers>,
     pub(crate) backups: Arc<Backups>,
     pub(crate) feeds: Arc<Feeds>,
     pub(crate) sinks: Arc<Sinks>,
@@ -135,8 +125,6 @@ pub(crate) struct ClusterApi {
 
 /// State of the health probes and the metrics endpoint.
 pub(crate) struct HealthApi {
-    pub(crate) identity: NodeIdentity,
-    pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) access: Arc<AccessCatalog>,
     pub(crate) status: Arc<StatusReporter>,
     pub(crate) render_metrics: RenderMetrics,

@@ -20,25 +20,23 @@ use crate::backup::manifest::Manifest;
 use crate::backup::reconcile::Reconciler;
 use crate::backup::service::Backups;
 use crate::backup::target::Target;
+use crate::catalog::iam_values;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::restore::RestoreState;
-use crate::catalog::{iam_values, merge_handlers, system_records};
 use crate::model::access::Principal;
 use crate::model::bucket::{ACL, Bucket, BucketChange, LIFECYCLE, NOTIFICATION, POLICY, Versioning};
-use crate::model::change::ConflictPolicy;
 use crate::model::erasure::{ErasureId, Part, Scope};
 use crate::model::errors::RegionError;
 use crate::model::feed::{Event, Selector, Value};
 use crate::model::hlc::{Hlc, WallTime};
-use crate::model::ids::{HandlerName, Namespace, Tenant};
-use crate::model::merge::MergeHandler;
+use crate::model::ids::Namespace;
 use crate::model::namespace::NamespaceChange;
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::ports::clock::format_wall_time;
 use crate::ports::store::Store;
-use crate::wire::{access_key, erasure, merge_handler, namespace};
+use crate::wire::{access_key, erasure};
 
 /// Time for which a request is repeated before the whole job is retried.
 const RETRY_TIME: Duration = Duration::from_secs(30);
@@ -391,11 +389,9 @@ impl<'a> Restore<'a> {
             self.request.check_destination(self.backups).await?;
             iam.write_all(vec![RestoreState::write(job.id.0, true)]).await?;
             self.wait_for_replication().await?;
-            self.restore_handlers().await?;
         }
         for reconciler in reconcilers {
-            let [mut before, after] = self.settings_changes(reconciler, job);
-            self.provide_handler(reconciler, &mut before).await?;
+            let [before, after] = self.settings_changes(reconciler, job);
             self.configure(&reconciler.destination, before).await?;
             if !reconciler.destination.is_whole_tenant() {
                 reconciler.run().await?;
@@ -414,68 +410,6 @@ impl<'a> Restore<'a> {
             self.wait_for_replication().await?;
         }
         Ok(())
-    }
-
-    /// Restores the merge handlers of all tenants.
-    async fn restore_handlers(&self) -> Result<(), BackupError> {
-        let listing = self
-            .image
-            .run(|image| Ok(system_records::record_ids(&image.store, &Namespace::system())?));
-        for record in listing.await? {
-            if let Some(name) = merge_handler::name_of(&record) {
-                let tenant = namespace::namespace_of(&record).and_then(|owner| owner.tenant());
-                self.copy_handler(name, tenant, tenant).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Restores the merge handler that `change` needs. Keeps a live handler with the same name,
-    /// because other namespaces may use it.
-    async fn provide_handler(
-        &self,
-        reconciler: &Reconciler<'_>,
-        change: &mut NamespaceChange,
-    ) -> Result<(), BackupError> {
-        let Some(&MergeHandler::Module(name)) = change.merge_handler.as_deref() else {
-            return Ok(());
-        };
-        let (source, destination) = (&reconciler.source.namespace, &reconciler.destination);
-        let live = self.backups.merge_handlers.list(destination.tenant()).await?;
-        if live.iter().all(|stored| stored.name != name)
-            && !self
-                .copy_handler(name, source.tenant(), destination.tenant())
-                .await?
-        {
-            (change.conflict_policy, change.merge_handler) = (Some(ConflictPolicy::Siblings), None);
-            let warning = format!("handler {name} is missing, so {destination} has the siblings policy");
-            self.progress.count("warning", || Some(warning));
-        }
-        Ok(())
-    }
-
-    /// Copies a merge handler from the backup. Returns `false` if the backup does not contain it.
-    async fn copy_handler(
-        &self,
-        name: HandlerName,
-        from: Option<Tenant>,
-        to: Option<Tenant>,
-    ) -> Result<bool, BackupError> {
-        let record = merge_handler::record_of(&self.settings.handler_prefix(from), name);
-        let reading = self
-            .image
-            .run(move |image| Ok(merge_handlers::module(&image.store, &record)?));
-        let Some(module) = reading.await? else {
-            return Ok(false);
-        };
-        if !self.request.is_dry_run {
-            let (handlers, admission) = (
-                &self.backups.merge_handlers,
-                self.backups.admitter.admit_unlimited()?,
-            );
-            handlers.write(to, name, Some(module), &admission).await?;
-        }
-        Ok(true)
     }
 
     /// Returns the settings to change before and after the data of a namespace is written. Quotas and
@@ -497,12 +431,8 @@ impl<'a> Restore<'a> {
             .map(|_| Some(self.backups.log.identity.region));
         if self.request.restores_settings && self.settings.is_configured(&source) {
             if !destination.is_whole_tenant() {
-                if (wanted.conflict_policy, &wanted.merge_handler)
-                    != (live.conflict_policy, &live.merge_handler)
-                {
-                    before.conflict_policy = Some(wanted.conflict_policy);
-                    before.merge_handler = wanted.merge_handler;
-                }
+                before.conflict_policy =
+                    Some(wanted.conflict_policy).filter(|policy| *policy != live.conflict_policy);
                 (before.home_region, before.writes_at_home) = (home, Some(wanted.writes_at_home));
                 after.default_consistency = Some(wanted.default_consistency);
             }

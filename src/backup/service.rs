@@ -20,7 +20,6 @@ use crate::catalog::access::AccessCatalog;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::config::BackupConfig;
 use crate::coordinator::admitter::Admitter;
-use crate::coordinator::merge_handlers::MergeHandlers;
 use crate::coordinator::region_log::RegionLog;
 use crate::model::errors::RegionError;
 use crate::model::hlc::{Hlc, WallTime};
@@ -56,7 +55,6 @@ pub(crate) struct Backups {
     pub(crate) log: Arc<RegionLog>,
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) admitter: Arc<Admitter>,
-    pub(crate) merge_handlers: Arc<MergeHandlers>,
     pub(crate) objects: Objects,
     pub(crate) fetcher: RowFetcher,
     /// `None` in a single-node region.

@@ -19,13 +19,8 @@ pub struct CatalogLoader {
 }
 
 impl CatalogLoader {
-    fn catalogs(&self) -> [&dyn Catalog; 4] {
-        [
-            &*self.namespaces,
-            &*self.access,
-            &self.namespaces.restore,
-            &self.namespaces.dns_drains,
-        ]
+    fn catalogs(&self) -> [&dyn Catalog; 3] {
+        [&*self.namespaces, &*self.access, &self.namespaces.restore]
     }
 
     /// Reloads changed system records into the catalogs.

@@ -6,14 +6,12 @@
 pub mod access;
 pub mod authorizer;
 pub mod consumers;
-pub(crate) mod dns_drains;
 pub mod homes;
 pub(crate) mod iam_values;
 pub mod key_usage;
 pub mod loader;
-pub(crate) mod merge_handlers;
 pub mod namespace_usage;
 pub mod namespaces;
 pub mod quotas;
 pub mod restore;
-pub(crate) mod system_records;
+mod system_records;

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 
-use crate::catalog::dns_drains::DnsDrains;
 use crate::catalog::restore::RestoreState;
 use crate::catalog::system_records::{Catalog, read_all};
 use crate::model::bucket::{self, Bucket};
@@ -17,9 +16,8 @@ use crate::model::change::ConflictPolicy;
 use crate::model::chunk::ChunkOwner;
 use crate::model::generations::Generations;
 use crate::model::hlc::{Hlc, WallTime};
-use crate::model::ids::{HandlerName, Incarnation, Namespace, PartitionId, ReplicaId, Tenant};
+use crate::model::ids::{Incarnation, Namespace, PartitionId, ReplicaId};
 use crate::model::limits;
-use crate::model::merge::MergeHandler;
 use crate::model::namespace::{NamespaceConfiguration, Takeover};
 use crate::model::policy::Policy;
 use crate::model::record::{RecordId, Version};
@@ -29,9 +27,9 @@ use crate::model::usage::Quota;
 use crate::model::vector::{Dot, VersionVector};
 use crate::ports::store::Store;
 use crate::storage::partition::ReadError;
+use crate::wire::agreement;
 use crate::wire::codec::DecodeError;
 use crate::wire::namespace::{self, StoredDot, StoredHome, StoredSetting, StoredTakeover};
-use crate::wire::{agreement, merge_handler};
 
 /// In-memory cache of all namespace configurations. Holds only the settings of each namespace's
 /// current generation.
@@ -58,7 +56,6 @@ pub struct NamespaceCatalog {
     /// Stored names of the generations that only this node's rows prove, and no system record.
     inferred: RwLock<BTreeSet<Namespace>>,
     pub restore: RestoreState,
-    pub(crate) dns_drains: DnsDrains,
 }
 
 #[derive(Debug, Default)]
@@ -299,21 +296,6 @@ impl NamespaceCatalog {
         after <= before || total - before + after <= limits::TENANT_SETTINGS_BYTES_MAX
     }
 
-    /// Returns the key prefix of the merge handlers in a tenant's current generation.
-    pub fn handler_prefix(&self, tenant: Option<Tenant>) -> String {
-        let stored = tenant.map(|tenant| self.settings_name(&Namespace::for_tenant(tenant)));
-        merge_handler::prefix_of(stored.as_ref())
-    }
-
-    /// Returns the namespaces whose conflict policy uses one of a tenant's uploaded handlers.
-    pub fn using_handler(&self, tenant: Option<Tenant>, name: HandlerName) -> Vec<Namespace> {
-        let (configured, handler) = (self.configured.read(), MergeHandler::Module(name));
-        let using = configured.iter().filter(|(namespace, entry)| {
-            entry.configuration.merge_handler.as_deref() == Some(&handler) && namespace.tenant() == tenant
-        });
-        using.map(|(namespace, _)| namespace.clone()).collect()
-    }
-
     /// Returns all configured namespaces.
     pub fn configured(&self) -> Vec<Namespace> {
         self.configured.read().keys().cloned().collect()
@@ -345,8 +327,7 @@ impl Catalog for NamespaceCatalog {
     }
 
     fn apply_record(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
-        let is_handler = merge_handler::name_of(record).is_some();
-        let Some(namespace) = namespace::namespace_of(record).filter(|_| !is_handler) else {
+        let Some(namespace) = namespace::namespace_of(record) else {
             self.has_dropped_settings
                 .fetch_or(self.is_dropped_setting(record), Ordering::AcqRel);
             return Ok(());
@@ -377,9 +358,8 @@ impl Catalog for NamespaceCatalog {
         let entry = configured.entry(namespace).or_default();
         match stored {
             StoredSetting::ConflictPolicy { conflict_policy } => {
-                let config = &mut entry.configuration;
-                (config.conflict_policy, config.merge_handler) = namespace::parse_policy(&conflict_policy)
-                    .ok_or_else(|| {
+                entry.configuration.conflict_policy =
+                    namespace::parse_policy(&conflict_policy).ok_or_else(|| {
                         DecodeError::new("a namespace's configuration", "unknown conflict policy")
                     })?;
             }

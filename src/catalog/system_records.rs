@@ -42,15 +42,8 @@ pub(super) fn read(catalog: &dyn Catalog, store: &dyn Store, record: &RecordId) 
 
 /// Loads all of a catalog's records.
 pub(super) fn read_all(catalog: &dyn Catalog, store: &dyn Store) -> Result<(), ReadError> {
-    let records = record_ids(store, &catalog.namespace())?;
-    records.iter().try_for_each(|record| read(catalog, store, record))
-}
-
-/// Lists the records of a system namespace. Reads only the keys of the listing index, because the
-/// index of a restore image has no values.
-pub(crate) fn record_ids(store: &dyn Store, namespace: &Namespace) -> Result<Vec<RecordId>, ReadError> {
     let range = NameKey::range(&Listing {
-        namespace,
+        namespace: &catalog.namespace(),
         record_type: RecordType::Register,
         is_hidden: false,
         prefix: "",
@@ -61,5 +54,5 @@ pub(crate) fn record_ids(store: &dyn Store, namespace: &Namespace) -> Result<Vec
         records.push(NameKey::decode(key)?.0);
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok(records)
+    records.iter().try_for_each(|record| read(catalog, store, record))
 }

@@ -30,10 +30,8 @@ mod conflicts;
 mod consumer;
 mod departure;
 mod digest;
-mod dns;
 mod erase;
 mod export;
-mod handler;
 mod health;
 mod key;
 mod keys;
@@ -97,9 +95,6 @@ Exit codes: 0 success; 1 failure, not found or not equal; 2 usage error.";
 pub(crate) enum Command {
     /// Run a single node, for production
     Serve(node::ServeArgs),
-    /// Route clients to the nearest healthy region: run a name server, show its state, drain regions
-    #[command(subcommand)]
-    Dns(dns::DnsCommand),
     /// Create the certificates for a cluster
     #[command(subcommand)]
     Certs(certs::CertsCommand),
@@ -122,8 +117,6 @@ pub(crate) enum ClientCommand {
     /// Configure or list namespaces
     #[command(subcommand)]
     Namespace(namespace::NamespaceCommand),
-    /// Add, list, test and remove merge handlers for custom conflict policies
-    Handler(handler::HandlerArgs),
     /// Transfer and manage objects or whole directories over S3: put, get, list, stat, rm, cp
     Object(object::ObjectArgs),
     /// Create, list and delete buckets, and configure versioning
@@ -190,7 +183,6 @@ impl ClientCommand {
             Self::Batch(args) => batch::run(args, context).await,
             Self::Keys(args) => keys::run(args, context).await,
             Self::Namespace(command) => namespace::run(command, context).await,
-            Self::Handler(args) => handler::run(args, context).await,
             Self::Object(args) => object::run(args, context).await,
             Self::Bucket(args) => bucket::run(args, context).await,
             Self::Load(args) => load::run(args, context).await,
@@ -246,7 +238,6 @@ impl Command {
     pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
         match self {
             Self::Serve(args) => args.run(),
-            Self::Dns(command) => command.run(connection),
             Self::Certs(command) => match command.run() {
                 Ok(text) => output::print_line(text.trim_end())
                     .map_or_else(|error| error.report(), |()| ExitCode::SUCCESS),

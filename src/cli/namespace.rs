@@ -66,7 +66,7 @@ pub(crate) struct NamespacePutArgs {
     #[arg(value_parser = parse_name)]
     namespace: String,
     /// Policy for concurrent writes to a register: lww (last write wins), siblings (keep all) or
-    /// custom:HANDLER (merge on read; see `atoll handler list`)
+    /// custom:HANDLER
     #[arg(long, value_name = "POLICY")]
     conflict_policy: Option<String>,
     /// The region that commits `strong` writes

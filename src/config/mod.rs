@@ -17,17 +17,14 @@
 
 pub mod changes;
 mod destinations;
-pub mod dns;
 pub mod error;
 pub mod host_port;
-mod hubs;
 pub mod link;
 mod nodes;
 pub mod oidc;
 pub mod options;
 mod parse;
 mod parse_links;
-mod parse_roles;
 mod raw;
 mod source;
 pub mod types;

@@ -93,7 +93,6 @@ impl Source<'_> {
             http: self.table("http", &raw.http, HttpOptions::read)?,
             https: raw.https.clone(),
             proxy: raw.proxy.clone(),
-            hubs: self.hubs(&raw.region, &regions)?,
             links: self.links(&raw.link, &regions)?,
             health: self.table("health", &raw.health, read_health)?,
             auth: self.auth(&raw.auth)?,
@@ -102,8 +101,6 @@ impl Source<'_> {
             backups: self.backups(&raw.backup, &regions)?,
             sinks: self.sinks(&raw.sink)?,
             oidc: self.providers(&raw.oidc)?,
-            dns: raw.dns.as_ref().map(|dns| self.dns(dns, &regions)).transpose()?,
-            secondaries: self.secondaries(&raw.region, &regions)?,
             regions,
         })
     }
@@ -196,7 +193,6 @@ impl Source<'_> {
             id: raw_id,
             replication_factor: raw_factor,
             node: raw_nodes,
-            ..
         } = raw.get_ref();
         let id = self.text_field("region.id", raw_id)?;
         self.check_unique("region.id", "region", raw_id, &mut seen.regions)?;

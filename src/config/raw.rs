@@ -7,7 +7,6 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use crate::config::destinations::{RawBackup, RawSink};
-use crate::config::dns::RawDns;
 use crate::config::oidc::RawOidc;
 
 use super::link::{Bandwidth, Milliseconds, Percent};
@@ -51,7 +50,6 @@ pub(super) struct RawCluster {
     pub(super) sink: Vec<RawSink>,
     #[serde(default)]
     pub(super) oidc: Vec<RawOidc>,
-    pub(super) dns: Option<RawDns>,
 }
 
 /// Unvalidated contents of the `[auth]` table.
@@ -91,10 +89,6 @@ pub(super) struct RawObjects {
 pub(super) struct RawRegion {
     pub(super) id: Spanned<String>,
     pub(super) replication_factor: Option<Spanned<i64>>,
-    pub(super) hubs: Option<Spanned<Vec<Spanned<String>>>>,
-    pub(super) role: Option<Spanned<String>>,
-    pub(super) primary: Option<Spanned<String>>,
-    pub(super) takeover_after_ms: Option<Spanned<i64>>,
     /// The `[[region.node]]` entries. Defaults to empty, so that a missing list and an empty list
     /// produce the same error.
     #[serde(default)]

@@ -11,7 +11,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::{Execution, POLL_INTERVAL};
 use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::home_claims::{Home, HomeClaim, HomeClaims};
-use crate::coordinator::regions::{RegionRoute, Regions, is_client_request};
+use crate::coordinator::regions::{RegionRoute, Regions};
 use crate::coordinator::replicas::{Replicas, ResyncPending};
 use crate::coordinator::response::QueryOutput;
 use crate::coordinator::sessions::Sessions;
@@ -19,7 +19,7 @@ use crate::coordinator::staleness::Staleness;
 use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::RegionId;
 use crate::model::partition_set::PartitionScope;
-use crate::model::request::{Action, Request};
+use crate::model::request::Action;
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::region::WriteRequirement;
@@ -30,9 +30,6 @@ use crate::topology::local_replica::LocalReplica;
 /// Maximum wait for the changes covered by a session token. After this time, the request is
 /// forwarded to another region if it allows remote execution.
 const FALLBACK_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// Maximum wait for a region that can execute a write. Allows for a leader election.
-const WRITABLE_REGION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The routing decision for a request.
 pub(super) enum RoutingDecision<'a> {
@@ -49,8 +46,6 @@ pub(super) enum Target {
     /// The only region that may execute the request: either the namespace's home region or the
     /// region that owns a multipart upload.
     Authority(RegionRoute),
-    /// A primary, for a write that a client sent to this secondary.
-    Primary(RegionId),
     /// The node in this region that leads the write's partition. The forwarding node has already
     /// waited for the changes covered by the session token.
     Leader,
@@ -94,12 +89,14 @@ impl Guarantees {
 
     /// Routes a request. If it runs on this node, waits until its consistency requirements are met.
     async fn route<'a>(&'a self, execution: &'a Execution<'a>) -> Result<RoutingDecision<'a>, RegionError> {
-        let (request, scope, namespaces) = (execution.request, execution.scope, &self.namespaces);
+        let (request, scope) = (execution.request, execution.scope);
+        let namespaces = &self.namespaces;
         let to_region = |route| Ok(RoutingDecision::Forward(Target::Region(route)));
         let to_authority = |route| Ok(RoutingDecision::Forward(Target::Authority(route)));
         loop {
+            let list = self.regions.peers.list();
             self.regions.check_has_not_left(request)?;
-            let owner = request.region.map(|id| self.regions.peers.list().heir(id));
+            let owner = request.region.map(|region| list.heir(region));
             let other = owner.filter(|other| *other != self.identity.region);
             // Check for a resync first, because the namespace configuration itself may still be
             // missing.
@@ -116,11 +113,7 @@ impl Guarantees {
             let is_for_home = execution.level == Some(Consistency::Strong)
                 || (follows_writes && namespaces.read(&request.namespace, |config| config.writes_at_home));
             let mut home = None;
-            if request.moves_rights() {
-                if let Some(route) = self.regions.reclaim_route(request)? {
-                    return to_authority(route);
-                }
-            } else if is_for_home {
+            if is_for_home {
                 match Box::pin(self.home_claims.enter_home(execution)).await? {
                     Home::Local(at_home) => home = Some(at_home),
                     Home::Remote(region) => {
@@ -130,11 +123,6 @@ impl Guarantees {
             } else if let Some(other) = other {
                 let route = RegionRoute::new(other, "which owns the multipart upload");
                 return to_authority(route.with_advice("try again, or restart the upload in another region"));
-            } else if self.needs_primary(request) {
-                match Box::pin(self.select_primary(execution)).await? {
-                    Some(primary) => return Ok(RoutingDecision::Forward(Target::Primary(primary))),
-                    None => continue,
-                }
             }
             let Some(replica_generation) = self.replicas.replica_generation(scope) else {
                 if self.replicas.pending_resync(scope).is_some() {
@@ -145,45 +133,24 @@ impl Guarantees {
                     None => Ok(RoutingDecision::Forward(Target::Nodes)),
                 };
             };
-            let mut guard = Guard::new(self, execution, home, replica_generation);
+            let mut guard = Guard {
+                guarantees: self,
+                execution,
+                home,
+                replica_generation,
+                staleness: None,
+            };
             match guard.wait().await {
                 Ok(None) if !request.is_write() => return Ok(RoutingDecision::Local(guard)),
                 Ok(None) => return guard.route_to_leader(),
                 Ok(Some(region)) => {
-                    return to_region(RegionRoute::new(region, "which has the session's changes"));
+                    let description = "a region that has the session's changes";
+                    return to_region(RegionRoute::new(region, description));
                 }
                 Err(_) if guard.has_lost_replica()? => sleep(POLL_INTERVAL).await,
                 Err(error) => return Err(error),
             }
         }
-    }
-
-    /// Returns whether this node must forward the request because its region is a secondary. Only
-    /// the node that received a write from a client decides this, so outdated roles cannot cause a
-    /// forwarding loop.
-    fn needs_primary(&self, request: &Request) -> bool {
-        request.is_write()
-            && self.regions.peers.forwards_writes()
-            && request.region.is_none()
-            && request.origin.is_client()
-            && is_client_request(request)
-    }
-
-    /// Returns the primary for a write, or `None` after a delay if routing should be repeated.
-    async fn select_primary(&self, execution: &Execution<'_>) -> Result<Option<RegionId>, RegionError> {
-        let (local, peers) = (self.identity.region, &self.regions.peers);
-        let primary = peers.available_primary(local, execution.scope.single_partition());
-        if primary.is_some() {
-            return Ok(primary);
-        }
-        if !may_wait_for_region(execution) {
-            return Err(RegionError::unavailable(format!(
-                "{local} is a secondary and no primary is available: nothing was changed; try again, \
-                 or run `atoll region promote {local}` if the primaries are lost"
-            )));
-        }
-        sleep(POLL_INTERVAL).await;
-        Ok(None)
     }
 
     /// Waits for the resync of the request's partitions, or returns a region that can serve the
@@ -205,33 +172,19 @@ impl Guarantees {
                 return Ok(None);
             };
             let remaining = execution.remaining();
-            // A partition cannot pin an idempotency key before its resync. If such a write were
-            // forwarded, a retry after the resync would be applied again.
-            let request = execution.request;
-            let needs_pin = matches!(&request.action, Action::Write(write) if write.needs_deduplication());
-            let is_stuck = request.origin.region.is_some() || (needs_pin && !may_wait_for_region(execution));
-            if remaining.is_zero() || (is_stuck && fallback.is_some()) {
+            if remaining.is_zero() || (execution.request.origin.region.is_some() && fallback.is_some()) {
                 let region = self.identity.region;
                 return Err(RegionError::unavailable(format!(
                     "{region} cannot serve requests yet and nothing was changed: {reason}; try \
                      another region"
                 )));
             }
-            if let Some(source) = fallback.filter(|_| !needs_pin) {
-                let peers = &self.regions.peers;
-                let partition = request.is_write().then(|| scope.single_partition());
-                let primary = partition.and_then(|partition| peers.available_primary(source, partition));
-                return Ok(primary.or(fallback));
+            if fallback.is_some() {
+                return Ok(fallback);
             }
             sleep(POLL_INTERVAL.min(remaining)).await;
         }
     }
-}
-
-/// Returns whether a write may keep waiting for a region that can execute it. The wait ends early,
-/// so that the client receives a definite rejection and has time to use another region.
-fn may_wait_for_region(execution: &Execution<'_>) -> bool {
-    execution.started_at.elapsed() < WRITABLE_REGION_TIMEOUT.min(execution.request.timeout / 2)
 }
 
 /// Tracks a request's consistency guarantees while the request runs on this node.
@@ -248,21 +201,6 @@ pub(super) struct Guard<'a> {
 }
 
 impl<'a> Guard<'a> {
-    fn new(
-        guarantees: &'a Guarantees,
-        execution: &'a Execution<'a>,
-        home: Option<HomeClaim>,
-        replica_generation: u64,
-    ) -> Self {
-        Self {
-            guarantees,
-            execution,
-            home,
-            replica_generation,
-            staleness: None,
-        }
-    }
-
     /// Routes a write to its partition leader. This node has already waited for the write's
     /// consistency requirements, so the leader can execute the write immediately.
     fn route_to_leader(self) -> Result<RoutingDecision<'a>, RegionError> {

@@ -29,7 +29,6 @@ use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
-use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
 use crate::topology::signal::Subscription;
@@ -64,7 +63,6 @@ pub(crate) struct DepartureView {
 pub(crate) struct Departures {
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) local_replica: Arc<LocalReplica>,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) partitions: Arc<PartitionTable>,
@@ -91,7 +89,6 @@ impl Departures {
         let transition =
             |list: &RegionList| list.decommission(region, self.successor(list, region, successor));
         transition(self.peers.list())?;
-        self.check_spokes(region)?;
         if !self.membership.is_reachable(&region) {
             return Err(RegionError::unavailable(format!(
                 "region {region} is unreachable, so it cannot ship its data and nothing was changed: \
@@ -99,18 +96,6 @@ impl Departures {
             )));
         }
         self.membership.change(deadline, transition).await.map(drop)
-    }
-
-    /// Rejects the removal of a region's last hub.
-    fn check_spokes(&self, hub: RegionId) -> Result<(), RegionError> {
-        let members: Vec<RegionId> = self.peers.list().linked().collect();
-        match self.peers.routing.layout.dependent_on(hub, &members) {
-            None => Ok(()),
-            Some(spoke) => Err(RegionError::Conflict(format!(
-                "region {hub} is the only hub of {spoke}, which would become unreachable: change the \
-                 `hubs` of {spoke} in regions.toml and run `atoll config reload` first"
-            ))),
-        }
     }
 
     /// Returns a leaving region to service. Homes that it has handed over stay where they are.
@@ -148,7 +133,6 @@ impl Departures {
         if is_forced {
             return Ok(());
         }
-        self.check_spokes(region)?;
         // A region that has just failed counts as reachable until it has missed several heartbeats.
         let detected_at = Instant::now() + Duration::from_millis(self.peers.timeout_ms()) + RETRY_DELAY;
         while list.is_voter(&region) && self.membership.is_reachable(&region) {
@@ -224,9 +208,6 @@ impl Departures {
         let waiting_for = match state {
             _ if list.is_fenced(&local) => None,
             MemberState::Leaving => self.departure_survey.obstacle(region, region).await,
-            MemberState::Active if list.secondary(&region).is_some() && !homes.is_empty() => {
-                self.departure_survey.obstacle(region, region).await
-            }
             MemberState::Evicting => self.departure_survey.obstacle(successor, region).await,
             MemberState::Removed if !homes.is_empty() => {
                 self.departure_survey.obstacle(successor, region).await
@@ -296,9 +277,10 @@ impl Departures {
         self.commit(list, list.remove(region, &changes)?).await
     }
 
-    /// Moves this region's homes to `successor`.
-    async fn hand_over(&self, successor: RegionId, activity: &Activity) -> Result<(), RegionError> {
-        let homes = self.handovers.dependents(self.identity.region);
+    /// Moves this region's homes to its successor.
+    async fn hand_over(&self, list: &RegionList, activity: &Activity) -> Result<(), RegionError> {
+        let local = self.identity.region;
+        let (homes, successor) = (self.handovers.dependents(local), list.successor(local));
         let (mut done, mut result) = (0, Ok(()));
         for batch in homes.chunks(HANDOVERS_MAX) {
             activity.set_progress(done, Some(homes.len() as u64));
@@ -405,13 +387,6 @@ impl Worker for DepartureWorker {
                 };
                 results.push((entry.id, result));
             }
-            // A secondary has homes after its demotion, or after a forced move during an outage.
-            if departures.peers.forwards_writes()
-                && list.state(&local) == Some(MemberState::Active)
-                && let Some(primary) = departures.peers.available_primary(local, SYSTEM_PARTITION)
-            {
-                results.push((local, Box::pin(departures.hand_over(primary, activity)).await));
-            }
             if list.has_departed()
                 && let Err(error) = Box::pin(departures.repair_homes(list)).await
             {
@@ -452,12 +427,11 @@ impl DepartureWorker {
             let changes = || FinalChanges::of(local, reports.iter().map(|(_, vectors)| vectors));
             let (_, changes) = self.sealed.get_or_insert_with(|| (list.epoch(), changes()));
             check_applied(&reports, local, changes)?;
-            let lost = departures.local_replica.lost_incarnation();
             return departures
-                .commit(list, list.finish_decommission(local, lost)?)
+                .commit(list, list.evict(local, list.successor(local))?)
                 .await;
         }
-        departures.hand_over(list.successor(local), activity).await?;
+        departures.hand_over(list, activity).await?;
         self.wait_for_chunks(list, activity).await?;
         departures.commit(list, list.seal(local)?).await
     }

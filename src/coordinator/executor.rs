@@ -9,7 +9,6 @@ use crate::admission::Admission;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::consistency::{Guarantees, RoutingDecision, Target};
-use crate::coordinator::escrow::Escrow;
 use crate::coordinator::execution::{Execute, Execution, POLL_INTERVAL, Subrequests};
 use crate::coordinator::failover::Failover;
 use crate::coordinator::forward::Forwarder;
@@ -21,7 +20,6 @@ use crate::coordinator::writer::Writer;
 use crate::model::access::Principal;
 use crate::model::change::ConflictPolicy;
 use crate::model::errors::RegionError;
-use crate::model::ids::RegionId;
 use crate::model::record::RecordType;
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
@@ -39,7 +37,6 @@ pub struct Executor {
     pub(crate) guarantees: Arc<Guarantees>,
     pub(crate) reader: Arc<Reader>,
     pub(crate) writer: Arc<Writer>,
-    pub(crate) escrow: Arc<Escrow>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) failover: Arc<Failover>,
     pub(crate) settings: Arc<Settings>,
@@ -111,28 +108,12 @@ impl Executor {
         {
             return response;
         }
-        let mut result = self.run(execution).await;
-        if let Some(region) = result
-            .as_ref()
-            .ok()
-            .and_then(|response| self.pinned_region(execution, response))
-        {
-            result = Box::pin(self.forwarder.forward_retry(execution, region)).await;
-        }
+        let result = self.run(execution).await;
         let response = result.unwrap_or_else(|error| self.replicas.response(execution, Err(error)));
         if self.failover.needs_failover(execution, &response) {
             return self.failover.fail_over(execution, response).await;
         }
         response
-    }
-
-    /// Returns the region to which this region has forwarded an earlier attempt of a client's write.
-    fn pinned_region(&self, execution: &Execution<'_>, response: &Response) -> Option<RegionId> {
-        let QueryResult::Written(written) = &response.result.as_ref().ok()?.value else {
-            return None;
-        };
-        let pinned = written.pinned_region()?;
-        (response.region == self.identity.region && execution.request.origin.is_client()).then_some(pinned)
     }
 
     /// Catches up with the namespace configuration after startup, so that the request does not use
@@ -165,13 +146,6 @@ impl Executor {
                 RoutingDecision::Local(_) if self.namespaces.is_dropped(&stored) => None,
                 RoutingDecision::Local(guard) => 'local: {
                     let result = match &execution.request.action {
-                        Action::Write(transaction) if transaction.bounded_operations().next().is_some() => {
-                            Box::pin(
-                                self.escrow
-                                    .write(execution, transaction, &stored, guard.reliance()),
-                            )
-                            .await
-                        }
                         Action::Write(transaction) => {
                             self.writer
                                 .write(execution, transaction, &stored, guard.reliance())

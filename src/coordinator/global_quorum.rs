@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
 use crate::catalog::namespaces::NamespaceCatalog;
@@ -124,17 +123,6 @@ impl GlobalQuorum {
         for (partition, holders) in holders {
             self.catch_up(partition, &holders).await;
         }
-    }
-
-    /// Waits until this node has applied every change to `partition` that any region applied before
-    /// the call.
-    pub(super) async fn catch_up_with_all(&self, partition: PartitionId) {
-        let queries = self.peers.iter().map(|peer| async move {
-            let mut vectors = query_region_vectors(peer, vec![partition], vec![partition]).await;
-            (peer.region(), vectors.remove(&partition).unwrap_or_default())
-        });
-        let holders = join_all(queries).await.into_iter().collect();
-        self.catch_up(partition, &holders).await;
     }
 
     /// Collects version vectors from enough peers to form a majority together with this region.

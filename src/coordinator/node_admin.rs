@@ -77,14 +77,10 @@ impl NodeAdmin {
                 self.identity.region
             )));
         };
-        let previous = self.local_replica.previous_incarnation();
         let plan = match is_dry_run {
             true => Box::pin(raft.recovery.plan(lost)).await,
             false => Box::pin(raft.recovery.recover(lost)).await,
         };
-        if plan.is_ok() && !is_dry_run {
-            self.local_replica.declare_loss(previous);
-        }
         plan.map_err(|error| {
             let reason = error.to_string();
             match error {

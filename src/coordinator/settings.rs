@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::catalog::merge_handlers;
 use crate::catalog::namespaces::{self, NamespaceCatalog};
 use crate::coordinator::buckets::Buckets;
 use crate::coordinator::confirmations::Confirmations;
@@ -22,17 +21,15 @@ use crate::model::decider::{Decider, UNAVAILABLE_HINT};
 use crate::model::errors::RegionError;
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::Namespace;
-use crate::model::merge::MergeHandler;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration, Propagation};
 use crate::model::region_list::MemberState;
 use crate::model::request::WriteRequest;
 use crate::topology::identity::NodeIdentity;
-use crate::wire::merge_handler;
 use crate::wire::namespace::{self, StoredSetting};
 
 /// Maximum wait for regions to confirm a settings change when confirmation is optional. Allows for
 /// several intercontinental round trips.
-pub(super) const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(3);
+const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of a valid configuration change.
 pub(super) enum Configured {
@@ -91,7 +88,6 @@ impl Settings {
     ) -> Result<Configured, RegionError> {
         self.replicas.catch_up_with_configuration(namespace).await?;
         let (current, admission) = (self.namespaces.get(namespace), subrequests.admission);
-        self.check_home_role(change, &current)?;
         let propagation = change.propagation(&current);
         if propagation == Propagation::AllOrNothing {
             // An invalid change is reported as such, even if other regions are unreachable.
@@ -236,26 +232,6 @@ impl Settings {
         Ok(Configured::Stored(self.namespaces.get(namespace)))
     }
 
-    /// Rejects a secondary as a new home region, unless the change is forced because the current
-    /// home is lost.
-    fn check_home_role(
-        &self,
-        change: &NamespaceChange,
-        current: &NamespaceConfiguration,
-    ) -> Result<(), RegionError> {
-        if let Some(Some(home)) = change.home_region
-            && !change.is_forced
-            && current.home_region != Some(home)
-            && self.regions.peers.list().secondary(&home).is_some()
-        {
-            return Err(RegionError::Conflict(format!(
-                "region {home} is a secondary and cannot become a home region; use a primary, or run \
-                 `atoll region promote {home}` first"
-            )));
-        }
-        Ok(())
-    }
-
     fn validate_home(
         &self,
         current: &NamespaceConfiguration,
@@ -283,30 +259,6 @@ impl Settings {
                  region from `atoll region list`, or set mode to null"
                     .to_owned(),
             ));
-        }
-        Ok(())
-    }
-
-    fn validate_handler(
-        &self,
-        namespace: &Namespace,
-        current: &NamespaceConfiguration,
-        proposed: &NamespaceConfiguration,
-    ) -> Result<(), RegionError> {
-        if proposed.merge_handler.is_some() != (proposed.conflict_policy == ConflictPolicy::Custom) {
-            let reason = "a merge handler and the custom conflict policy must be set together";
-            return Err(RegionError::Invalid(reason.to_owned()));
-        }
-        if let Some(MergeHandler::Module(name)) = proposed.merge_handler.as_deref()
-            && proposed.merge_handler != current.merge_handler
-        {
-            let record = merge_handler::record_of(&self.namespaces.handler_prefix(namespace.tenant()), *name);
-            if merge_handlers::find(self.settings_store.database.store.as_ref(), &record)?.is_none() {
-                return Err(RegionError::Invalid(format!(
-                    "no handler named \"{name}\" is registered: upload it with `atoll handler add`, or \
-                     use a name from `atoll handler list`"
-                )));
-            }
         }
         Ok(())
     }
@@ -347,14 +299,16 @@ impl Settings {
             ));
         }
         self.validate_home(current, proposed)?;
-        self.validate_handler(namespace, current, proposed)?;
-        // All policies other than `lww` store the same versions, so they are interchangeable.
-        let changes_policy = (current.conflict_policy == ConflictPolicy::Lww)
-            != (proposed.conflict_policy == ConflictPolicy::Lww);
+        if proposed.conflict_policy == ConflictPolicy::Custom {
+            return Err(RegionError::Invalid(
+                "no handler is registered for a custom conflict policy; use lww or siblings".to_owned(),
+            ));
+        }
+        let changes_policy = current.conflict_policy != proposed.conflict_policy;
         if changes_policy && subrequests.usage(namespace).await?.records > 0 {
             return Err(RegionError::Conflict(format!(
                 "the conflict policy of the namespace is {} and cannot change once it has data; use another namespace",
-                namespace::format_policy(current)
+                namespace::policy_name(current.conflict_policy)
             )));
         }
         self.buckets
@@ -377,9 +331,11 @@ fn settings_to_write(
 ) -> impl Iterator<Item = StoredSetting> {
     let settings = [
         includes_home.then(|| StoredSetting::Home(namespaces::stored_home(proposed))),
-        change.conflict_policy.map(|_| StoredSetting::ConflictPolicy {
-            conflict_policy: namespace::format_policy(proposed),
-        }),
+        change
+            .conflict_policy
+            .map(|policy| StoredSetting::ConflictPolicy {
+                conflict_policy: namespace::policy_name(policy).to_owned(),
+            }),
         change
             .default_consistency
             .clone()

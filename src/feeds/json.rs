@@ -92,8 +92,6 @@ struct Contents<'a> {
     version: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    floor: Option<i64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     siblings: Vec<Self>,
 }
@@ -161,13 +159,6 @@ impl<'a> Contents<'a> {
                 };
             }
             Value::Object(object) => return Self::object(object),
-            Value::Bounded { value, floor } => {
-                return Self {
-                    data: to_raw_value(value).ok().map(Data::Value),
-                    floor: Some(*floor),
-                    ..Self::default()
-                };
-            }
             Value::Member { expires_at } => (None, expires_at),
             Value::Counter { value, expires_at } => (to_raw_value(value).ok(), expires_at),
             Value::Flag { enabled, expires_at } => (to_raw_value(enabled).ok(), expires_at),
@@ -194,7 +185,6 @@ impl<'a> Contents<'a> {
             content_type: Some(&content.content_type),
             version: Some(version.to_string()),
             expires_at: content.expires_at.map(format_wall_time),
-            floor: None,
             siblings: Vec::new(),
         }
     }

@@ -93,14 +93,10 @@ impl HealthChecker {
         blockers.extend(lost_majority(&region.failures));
         let failing = self.workers.failing();
         blockers.extend(worker_reasons(&failing, true));
-        let mut warnings = worker_reasons(&failing, false);
-        let (local, peers) = (self.identity.region, &self.peers);
-        let takeover = peers.takeover.observe(local, peers, &self.partitions, now);
-        warnings.extend(takeover.map(str::to_owned));
         let inputs = HealthInputs {
             is_empty,
             blockers,
-            warnings,
+            warnings: worker_reasons(&failing, false),
             commit,
             missing: self.missing_changes(),
             diverged: self

@@ -11,7 +11,6 @@ use crate::model::ids::{Namespace, PartitionId, SubKey};
 use crate::model::object::{ObjectValue, is_version};
 use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::results::ObjectView;
-use crate::model::rows::bounded::BoundedDelta;
 use crate::model::rows::{LosingVersion, Row};
 use crate::model::vector::{Dot, VersionVector};
 
@@ -88,10 +87,6 @@ pub enum Value {
         expires_at: Option<WallTime>,
     },
     Object(ObjectView),
-    Bounded {
-        value: i128,
-        floor: i64,
-    },
 }
 
 /// The effect of a change without conflicts on its row's [`Value`].
@@ -142,10 +137,6 @@ impl Effect {
             Delta::ObjectPut { .. } | Delta::CounterTotals { .. } | Delta::CounterFloors { .. } => {
                 return Self::Updates;
             }
-            Delta::Bounded(delta) => match **delta {
-                BoundedDelta::Update { added: 0, .. } => return Self::Invisible,
-                _ => return Self::Updates,
-            },
             // The parts of a dropped set or map are reported when they are purged.
             Delta::Drop(_)
             | Delta::Purge(_)

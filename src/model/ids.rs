@@ -14,8 +14,7 @@ use crate::model::hlc::WallTime;
 use crate::model::limits;
 
 pub use label::{
-    BackupName, ClusterName, ConsumerName, HandlerName, NodeId, ProviderName, RegionId, SinkName, Tenant,
-    Zone,
+    BackupName, ClusterName, ConsumerName, NodeId, ProviderName, RegionId, SinkName, Tenant, Zone,
 };
 pub use namespace::Namespace;
 

@@ -8,7 +8,6 @@ use crate::model::bucket::{self, Bucket, BucketChange, BucketRejection};
 use crate::model::change::ConflictPolicy;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
-use crate::model::merge::MergeHandler;
 use crate::model::rate_limit::RateLimit;
 use crate::model::usage::Quota;
 use crate::model::vector::VersionVector;
@@ -28,9 +27,6 @@ pub struct Takeover {
 pub struct NamespaceChange {
     /// New value for [`NamespaceConfiguration::conflict_policy`].
     pub conflict_policy: Option<ConflictPolicy>,
-    /// New value for [`NamespaceConfiguration::merge_handler`]. Ignored unless
-    /// [`Self::conflict_policy`] is set.
-    pub merge_handler: Option<Arc<MergeHandler>>,
     /// New value for [`NamespaceConfiguration::home_region`]. `Some(None)` clears it.
     pub home_region: Option<Option<RegionId>>,
     /// New value for [`NamespaceConfiguration::writes_at_home`].
@@ -96,11 +92,11 @@ impl NamespaceChange {
             ),
             _ => (false, false),
         };
-        // Setting a policy that keeps siblings always counts as a change, because some regions may
-        // not have confirmed the first attempt.
+        // Setting `siblings` again counts as a change, because some regions may not have confirmed
+        // the first attempt.
         let sets_policy = self
             .conflict_policy
-            .is_some_and(|policy| policy != current.conflict_policy || policy != ConflictPolicy::Lww);
+            .is_some_and(|policy| policy != current.conflict_policy || policy == ConflictPolicy::Siblings);
         if self.is_forced || self.is_drop {
             Propagation::Reachable
         } else if sets_versioning || sets_policy {
@@ -126,9 +122,6 @@ impl NamespaceChange {
         };
         Ok(NamespaceConfiguration {
             conflict_policy: self.conflict_policy.unwrap_or(current.conflict_policy),
-            merge_handler: self
-                .conflict_policy
-                .map_or(current.merge_handler, |_| self.merge_handler.clone()),
             home_region: self.home_region.unwrap_or(current.home_region),
             writes_at_home: self.writes_at_home.unwrap_or(current.writes_at_home),
             takeover: current.takeover,
@@ -151,8 +144,6 @@ impl NamespaceChange {
 pub struct NamespaceConfiguration {
     /// Policy for resolving concurrent register writes.
     pub conflict_policy: ConflictPolicy,
-    /// The handler of a [`ConflictPolicy::Custom`] policy. `None` under any other policy.
-    pub merge_handler: Option<Arc<MergeHandler>>,
     /// The region that serves `strong` requests. `None` by default.
     pub home_region: Option<RegionId>,
     /// Whether the home region executes all writes, regardless of their consistency level.
@@ -195,7 +186,6 @@ impl Default for NamespaceConfiguration {
     fn default() -> Self {
         Self {
             conflict_policy: ConflictPolicy::Lww,
-            merge_handler: None,
             home_region: None,
             writes_at_home: false,
             takeover: None,

@@ -9,7 +9,6 @@
 //! ```
 
 mod departure;
-mod role;
 
 use std::collections::BTreeSet;
 
@@ -22,7 +21,6 @@ use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 
 pub use departure::{Departure, FinalChanges, RegionVectors};
-pub use role::{RoleError, Secondary, TAKEOVER_AFTER_MS};
 
 /// Maximum number of entries in a list, including removed regions. Allows every region of the
 /// largest cluster to be replaced three times.
@@ -104,8 +102,6 @@ pub struct RegionEntry {
     pub departure: Option<Departure>,
     /// Set when the region is removed, and kept if it is readmitted.
     pub final_changes: Option<FinalChanges>,
-    /// `None` if the region is a primary.
-    pub secondary: Option<Secondary>,
 }
 
 /// Reason that a membership change is not allowed. Nothing was changed.
@@ -144,10 +140,6 @@ pub enum RegionListError {
     TooMany,
     #[error("the region list changed while this step was being prepared")]
     Superseded,
-    #[error("region {0} is a secondary, so it cannot be the successor: name a primary region")]
-    SecondarySuccessor(RegionId),
-    #[error(transparent)]
-    Role(#[from] RoleError),
 }
 
 impl From<RegionListError> for RegionError {
@@ -192,7 +184,6 @@ impl RegionList {
             joined: Epoch::FIRST,
             departure: None,
             final_changes: None,
-            secondary: None,
         };
         let entries: Vec<RegionEntry> = regions.into_iter().map(entry).collect();
         Self {
@@ -290,9 +281,7 @@ impl RegionList {
     /// new cluster may dial each other at different addresses.
     #[must_use]
     pub fn compare(&self, remote: &Self) -> Comparison {
-        let has_state = |entry: &RegionEntry| {
-            remote.state(&entry.id) == Some(entry.state) && remote.secondary(&entry.id) == entry.secondary
-        };
+        let has_state = |entry: &RegionEntry| remote.state(&entry.id) == Some(entry.state);
         match (self.is_provisional(), remote.is_provisional()) {
             (true, false) => Comparison::Newer,
             (false, true) => Comparison::Known,
@@ -427,10 +416,7 @@ impl std::fmt::Display for RegionList {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let members = self.entries.iter().filter_map(|entry| match entry.state {
             MemberState::Removed => None,
-            MemberState::Active => Some(match entry.secondary {
-                Some(secondary) => format!("{} {secondary}", entry.id),
-                None => entry.id.to_string(),
-            }),
+            MemberState::Active => Some(entry.id.to_string()),
             state => Some(format!("{} {state}", entry.id)),
         });
         write!(

@@ -18,7 +18,6 @@ use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::placement::{SYSTEM_PARTITION, partition_of};
 use crate::model::policy::{AccessRequest, Permission, RequestContext};
 use crate::model::record::{RecordId, RecordType, RowId};
-use crate::model::rows::bounded::BoundedOperation;
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::trace::TraceContext;
 
@@ -106,22 +105,6 @@ impl Request {
         };
         let mut writes = transaction.writes.iter();
         writes.any(|write| write.namespace.is_system() || write.operation.record_type().has_chunks())
-    }
-
-    /// Returns whether the request is a write for which [`Transaction::moves_rights`] holds.
-    pub fn moves_rights(&self) -> bool {
-        matches!(&self.action, Action::Write(transaction) if transaction.moves_rights())
-    }
-
-    /// Returns the region whose frozen rights the request reclaims, if any.
-    pub fn reclaimed_region(&self) -> Option<RegionId> {
-        let Action::Write(transaction) = &self.action else {
-            return None;
-        };
-        match transaction.bounded_operations().next()? {
-            (_, BoundedOperation::Reclaim { region, .. }) => Some(region),
-            _ => None,
-        }
     }
 
     /// Returns whether the request is read-only.
@@ -361,12 +344,4 @@ pub struct Origin {
     pub node: Option<NodeId>,
     /// Restricts a listing to these partitions.
     pub partitions: Option<PartitionSet>,
-}
-
-impl Origin {
-    /// Returns whether no other node or region has forwarded the request.
-    #[must_use]
-    pub fn is_client(&self) -> bool {
-        self.region.is_none() && self.node.is_none()
-    }
 }

@@ -5,7 +5,6 @@ use crate::model::ids::Namespace;
 use crate::model::object::{ACL, ObjectBytes, ObjectVersion};
 use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::model::results::ObjectView;
-use crate::model::rows::bounded::BoundedOperation;
 
 /// Returns an object version with the tags and the ACL that were set after it was written.
 #[must_use]
@@ -77,14 +76,6 @@ pub fn transactions(namespace: &Namespace, Event { row, value, .. }: &Event) -> 
                     .chain(additions)
                     .collect(),
             ];
-        }
-        Some(Value::Bounded { value, floor }) => {
-            let rights = u64::try_from(value.saturating_sub(floor.into()).max(0)).unwrap_or(u64::MAX);
-            let operations = [
-                BoundedOperation::Delete,
-                BoundedOperation::Create { rights, floor },
-            ];
-            return vec![operations.map(Operation::Bounded).map(write).into()];
         }
         Some(Value::Member { expires_at }) => (
             Operation::UpdateSet {

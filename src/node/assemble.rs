@@ -310,7 +310,7 @@ fn load_handles(
     let peers = Arc::clone(&joined.regions.peers);
     // A multi-node region takes its incarnation from the Raft term instead (decision 0046).
     let is_confirmed = joined.membership.is_some() || peers.is_empty() || ports.is_replica_id_confirmed;
-    let handles = Handles::new(HandleParts {
+    Ok(Handles::new(HandleParts {
         identity: NodeIdentity {
             cluster: cluster.cluster,
             region: identity.region,
@@ -339,10 +339,5 @@ fn load_handles(
             Some(_) => GroupTable::new(identity.node, cluster.partitions),
             None => GroupTable::single_node(identity.node, cluster.partitions),
         }),
-    })?;
-    if ports.new_incarnation {
-        let replica = &handles.local_replica;
-        replica.declare_loss(replica.previous_incarnation());
-    }
-    Ok(handles)
+    })?)
 }

@@ -23,7 +23,6 @@ use crate::maintenance::SearchIndexer;
 use crate::maintenance::watch::LagObserver;
 use crate::model::health::RegionState;
 use crate::model::ids::RegionId;
-use crate::model::merge::MergeFailure;
 use crate::model::region_list::RegionList;
 use crate::model::replication::resync::ResyncProgress;
 use crate::model::rows::{ConflictOutcome, LossReason};
@@ -130,7 +129,6 @@ impl NodeMetrics {
         self.render_lag(&mut page);
         render_links(&mut page, &handles.status.peers());
         render_regions(&mut page, handles.peers.list());
-        render_role(&mut page, &handles.peers, &handles.counters);
         render_batches(&mut page, &handles.peers, &handles.violations);
         render_health(&mut page, &handles.health_checker.check(), &handles.health);
         render_repairs(
@@ -200,15 +198,6 @@ fn render_regions(page: &mut Page, list: &RegionList) {
         .gauge("region_list_changing", list.changing().count());
 }
 
-fn render_role(page: &mut Page, peers: &PeerRegions, counters: &NodeCounters) {
-    page.help("1 if this region is a secondary")
-        .gauge("secondary", u8::from(peers.current().secondary.is_some()));
-    page.help("1 while this node of a secondary executes writes because no primary is ready")
-        .gauge("secondary_takeover", u8::from(peers.takeover.is_active()));
-    page.help("Writes that this node has forwarded to a primary")
-        .counter("secondary_forwarded_writes", counters.secondary_writes.get());
-}
-
 fn render_links(page: &mut Page, peers: &[PeerView]) {
     let mut emit = |help, name, value: &dyn Fn(&PeerView) -> f64| {
         let samples = peers.iter().map(|peer| (peer_label(peer.region), value(peer)));
@@ -219,9 +208,6 @@ fn render_links(page: &mut Page, peers: &[PeerView]) {
         "link_up",
         &|peer| f64::from(u8::from(peer.link == LinkState::Up)),
     );
-    emit("Hubs on the route to the peer", "link_hubs", &|peer| {
-        peer.via.len() as f64
-    });
     emit("Replication lag behind the peer", "link_lag_seconds", &|peer| {
         seconds(peer.lag_ms)
     });
@@ -342,18 +328,6 @@ fn render_work(page: &mut Page, admissions: &Admissions, counters: &NodeCounters
         .gauges("pool_usage_ratio", pools);
     page.help("Reads that were sent to another replica because a replica was unreadable or stopped")
         .counter("read_failovers", counters.read_failovers.get());
-    let escrow = &counters.escrow;
-    let decrements = [
-        ("local", &escrow.local),
-        ("fetched", &escrow.fetched),
-        ("sold_out", &escrow.sold_out),
-        ("rights_unavailable", &escrow.unavailable),
-    ];
-    let decrements = decrements.map(|(outcome, count)| (label("outcome", outcome), count.get()));
-    page.help("Decrements of bounded counters, by outcome")
-        .counters("bounded_decrements", decrements);
-    page.help("Transfers of bounded counter rights to other regions")
-        .counter("bounded_transfers", escrow.transfers.get());
     let rejected = NotAdmitted::VARIANTS
         .iter()
         .map(|&cause| (label("reason", cause.name()), admissions.rejected(cause)));
@@ -371,12 +345,6 @@ fn render_work(page: &mut Page, admissions: &Admissions, counters: &NodeCounters
     });
     page.help("Conflicts between concurrent versions, by resolution")
         .counters("conflicts", conflicts);
-    page.help("Reads of siblings that invoked a merge handler")
-        .counter("merges", counters.merges.get());
-    let failures = MergeFailure::VARIANTS.iter().zip(&counters.merge_failures);
-    let failures = failures.map(|(reason, count)| (label("reason", reason.into()), count.get()));
-    page.help("Reads that returned siblings because the merge handler failed")
-        .counters("merge_failures", failures);
 }
 
 /// Renders the time until access keys are rejected as stale. Without `auth.key`, the node has no

@@ -6,7 +6,7 @@ use std::fmt::{Display, Write as _};
 use crate::telemetry::counts::Histogram;
 
 /// Builder for a node's OpenMetrics output.
-pub(crate) struct Page {
+pub(super) struct Page {
     text: String,
     /// Labels attached to every sample.
     common_labels: String,
@@ -14,26 +14,21 @@ pub(crate) struct Page {
 }
 
 /// Formats a label with a leading comma, for appending to a label list.
-pub(crate) fn label(name: &str, value: &str) -> String {
+pub(super) fn label(name: &str, value: &str) -> String {
     format!(",{name}={value:?}")
 }
 
 impl Page {
     pub(super) fn new(region: &str, node: &str) -> Self {
-        Self::with_labels(format!("region={region:?},node={node:?}"))
-    }
-
-    /// Creates a page whose samples all have `common_labels`, which must not be empty.
-    pub(crate) fn with_labels(common_labels: String) -> Self {
         Self {
             text: String::new(),
-            common_labels,
+            common_labels: format!("region={region:?},node={node:?}"),
             help: "",
         }
     }
 
     /// Sets the help text of the next metric.
-    pub(crate) fn help(&mut self, help: &'static str) -> &mut Self {
+    pub(super) fn help(&mut self, help: &'static str) -> &mut Self {
         self.help = help;
         self
     }
@@ -42,7 +37,7 @@ impl Page {
         self.gauges(name, [(String::new(), value)]);
     }
 
-    pub(crate) fn gauges<V: Display>(&mut self, name: &str, samples: impl IntoIterator<Item = (String, V)>) {
+    pub(super) fn gauges<V: Display>(&mut self, name: &str, samples: impl IntoIterator<Item = (String, V)>) {
         self.write_all(name, "gauge", "", samples);
     }
 
@@ -50,7 +45,7 @@ impl Page {
         self.counters(name, [(String::new(), count)]);
     }
 
-    pub(crate) fn counters(&mut self, name: &str, samples: impl IntoIterator<Item = (String, u64)>) {
+    pub(super) fn counters(&mut self, name: &str, samples: impl IntoIterator<Item = (String, u64)>) {
         self.write_all(name, "counter", "_total", samples);
     }
 
@@ -86,7 +81,7 @@ impl Page {
     }
 
     /// Appends the EOF marker and returns the text.
-    pub(crate) fn finish(mut self) -> String {
+    pub(super) fn finish(mut self) -> String {
         self.text.push_str("# EOF\n");
         self.text
     }

@@ -17,8 +17,6 @@ mod drop_test;
 mod elections_test;
 mod erasure_metrics;
 #[cfg(test)]
-mod escrow_test;
-#[cfg(test)]
 mod failover_test;
 mod fence;
 #[cfg(test)]
@@ -26,13 +24,11 @@ mod forward_test;
 #[cfg(test)]
 mod groups_test;
 #[cfg(test)]
-mod hubs_test;
-#[cfg(test)]
 mod hung_disk_test;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod kit;
 mod metrics;
-pub(crate) mod metrics_page;
+mod metrics_page;
 #[cfg(test)]
 mod missing_objects_test;
 mod object_metrics;
@@ -62,8 +58,6 @@ mod restart_test;
 mod scrub_test;
 #[cfg(test)]
 mod search_test;
-#[cfg(test)]
-mod secondaries_test;
 mod servers;
 #[cfg(test)]
 mod stale_state_test;

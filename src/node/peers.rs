@@ -41,19 +41,11 @@ pub(super) async fn load_regions(
     let stored = stored.map(|bytes| decode_region_list(&bytes)).transpose();
     let stored = stored.map_err(ReadError::from)?;
     let can_serve = is_synced(ports.store.as_ref(), SYSTEM_PARTITION)?;
-    let initial = || {
-        let list = RegionList::provisional(configured()).with_secondaries(cluster.secondaries.clone());
-        list.expect("the parser has checked the roles")
-    };
     let list = match stored.clone() {
         Some(list) if can_serve || !list.is_provisional() => list.recorded(),
-        None if can_serve => initial().recorded(),
-        _ => initial(),
+        None if can_serve => RegionList::provisional(configured()).recorded(),
+        _ => RegionList::provisional(configured()),
     };
-    if list.secondary(&identity.region) != cluster.secondaries.get(&identity.region).copied() {
-        tracing::warn!(%list, "this region's role in regions.toml differs from the region list, which takes \
-             precedence: update the file, or use `atoll region promote` or `atoll region demote`");
-    }
     if stored.as_ref() != Some(&list) {
         let mut set = WriteSet::new();
         set.put(Family::Meta, &meta::region_list(), &encode_region_list(&list));
@@ -65,7 +57,6 @@ pub(super) async fn load_regions(
             node: identity.node,
         },
         configured: configured().collect(),
-        hubs: cluster.hubs.clone(),
         partitions: cluster.partitions,
         heartbeat_interval: cluster.replication.heartbeat_interval,
         clock: Arc::clone(clock),

@@ -214,10 +214,8 @@ impl Objects {
             .await?;
         let home = self.namespaces.get(&request.namespace).home_region;
         let regions = [Some(self.identity.region), request.region, home];
-        let primaries = self.records.peers.list().primaries_for(self.identity.region);
-        let regions: Vec<_> = regions.into_iter().flatten().chain(primaries).collect();
         let in_doubt = |chunk| {
-            regions.iter().map(move |&region| InDoubt {
+            regions.into_iter().flatten().map(move |region| InDoubt {
                 chunk,
                 partition,
                 region,

@@ -203,7 +203,6 @@ impl PartitionEngine {
             }
             None if self.inbox.is_empty() && self.pending.is_empty() => return self.go_idle(),
             None => self.build(now, |engine, builder| {
-                builder.record_loss(engine.services.local_replica.declared_loss());
                 let is_write_due = std::mem::take(&mut engine.is_write_due) && !engine.pending.is_empty();
                 let bytes = match is_write_due {
                     true => 0,
@@ -302,9 +301,6 @@ impl PartitionEngine {
                     // Drift was checked when the commit was offered. Do not recheck, because the
                     // clock may have been set back since.
                     self.services.hybrid_clock.observe(next.commit.last_hlc());
-                    if next.commit.origin.region == self.services.identity.region {
-                        builder.record_loss(Some(next.commit.origin.incarnation));
-                    }
                     builder.add_commit(next)?;
                 }
             }

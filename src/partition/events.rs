@@ -57,10 +57,6 @@ pub(crate) fn value_of(reader: &Reader<'_>, id: &RowId) -> Result<Option<Value>,
             value: row.value(),
             expires_at,
         }),
-        Row::Bounded(row) => row.ledger().map(|ledger| Value::Bounded {
-            value: ledger.value(),
-            floor: ledger.floor,
-        }),
         Row::Member(_) => Some(Value::Member { expires_at }),
         Row::Field(row) => row.visible().map(|field| Value::Field {
             json: field.value.clone(),

@@ -57,27 +57,19 @@ impl Handshaker {
         }
     }
 
-    /// Receives the first message on an inbound connection, and returns it with its stream.
-    pub(super) async fn first_message(
+    /// Receives and validates the hello on an inbound connection. Returns the control stream and
+    /// the peer's introduction. The caller must send the welcome.
+    pub(super) async fn accept(
+        &self,
         connection: &dyn Connection,
-    ) -> Result<(Stream, Message), ConnectionError> {
+    ) -> Result<(Stream, Introduction), ConnectionError> {
         let hello = async {
             let mut control = connection.accept_stream().await?;
             let message = next(control.receiver.as_mut(), "a hello").await?;
             Ok::<_, ConnectionError>((control, message))
         };
         let hello = timeout(HANDSHAKE_TIMEOUT, hello).await;
-        hello.map_err(|_| ConnectionError::TimedOut("hello"))?
-    }
-
-    /// Validates the hello on an inbound connection. Returns the control stream and the peer's
-    /// introduction. The caller must send the welcome.
-    pub(super) async fn accept(
-        &self,
-        connection: &dyn Connection,
-        first: (Stream, Message),
-    ) -> Result<(Stream, Introduction), ConnectionError> {
-        let (mut control, remote) = match first {
+        let (mut control, remote) = match hello.map_err(|_| ConnectionError::TimedOut("hello"))?? {
             (control, Message::Hello(remote)) => (control, remote),
             (_, other) => return Err(unexpected(&other, "a hello")),
         };

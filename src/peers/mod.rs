@@ -11,7 +11,6 @@
 //! - `query::send_request`: a query with a potentially large response, on a dedicated stream.
 //! - `fetch_rows`, `serve_rows`: partition digests and rows, for anti-entropy and resync.
 //! - `region_lists`: the region list, which every connection keeps up to date.
-//! - `tunnel`: connections that pass through hubs.
 //! - `streams::open`: a stream for anything else, such as commits.
 //!
 //! Connections within a region start first, because the region bootstraps over them. Cross-region
@@ -33,7 +32,6 @@ mod serve;
 pub(crate) mod serve_rows;
 pub(crate) mod service;
 pub(crate) mod streams;
-mod tunnel;
 
 #[cfg(test)]
 pub(crate) mod kit_test;
@@ -47,12 +45,10 @@ use parking_lot::Mutex;
 use crate::peers::connection::PeerConnection;
 use crate::peers::dial::Dialer;
 use crate::peers::serve::Listener;
-use crate::peers::tunnel::Tunnels;
 use crate::ports::clock::Clock;
 use crate::ports::entropy::Entropy;
 use crate::ports::link::{DialTarget, Network};
 use crate::supervision::{Spec, Supervisor};
-use crate::topology::peer_node::PeerNode;
 
 pub(crate) use error::{CallError, HANDSHAKE_TIMEOUT};
 pub(crate) use handshake::Handshaker;
@@ -77,9 +73,7 @@ impl Dialers {
     ) -> PeerConnections {
         let dial = |target: &DialTarget| {
             let peer = Arc::new(PeerConnection::new(target.node));
-            let tunnels = self.listener.tunnels.clone();
             let dialer = Arc::new(Dialer {
-                tunnels: tunnels.filter(|tunnels| tunnels.is_needed(PeerNode::from(target))),
                 handshaker: Arc::clone(&self.listener.handshaker),
                 clock: Arc::clone(&self.clock),
                 entropy: Arc::clone(&self.entropy),
@@ -116,15 +110,7 @@ impl Peers {
         service: Arc<dyn PeerService>,
         supervisor: Supervisor,
     ) -> Self {
-        let (region, node) = (handshaker.local.region, handshaker.local.node);
-        let tunnels = handshaker.regions.as_ref().map(|table| Tunnels {
-            local: PeerNode { region, node },
-            peers: Arc::clone(&table.peers),
-            network: Arc::clone(&network),
-            clock: Arc::clone(&clock),
-        });
         let listener = Arc::new(Listener {
-            tunnels: tunnels.map(Arc::new),
             handshaker: Arc::new(handshaker),
             network,
             boot_ids: Arc::default(),

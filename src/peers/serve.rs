@@ -14,7 +14,6 @@ use crate::peers::boot_ids::BootIds;
 use crate::peers::error::ConnectionError;
 use crate::peers::handshake::Handshaker;
 use crate::peers::responses::Responder;
-use crate::peers::tunnel::Tunnels;
 use crate::peers::{PeerService, region_lists};
 use crate::ports::error_chain;
 use crate::ports::link::{CloseCode, Connection, LinkError, Network, Stream};
@@ -27,8 +26,6 @@ use crate::wire::messages::{Introduction, Message};
 pub(super) struct Listener {
     pub(super) handshaker: Arc<Handshaker>,
     pub(super) network: Arc<dyn Network>,
-    /// `None` only in tests of one region.
-    pub(super) tunnels: Option<Arc<Tunnels>>,
     pub(super) boot_ids: Arc<BootIds>,
     pub(super) local_service: Arc<dyn PeerService>,
     /// Serves remote regions. Set once this node has loaded its partitions.
@@ -48,8 +45,10 @@ impl Listener {
     }
 
     /// Serves one connection until it closes.
-    async fn serve(self: Arc<Self>, mut connection: Arc<dyn Connection>) {
-        let service = match connection.peer().region == self.handshaker.local.region {
+    async fn serve(self: Arc<Self>, connection: Arc<dyn Connection>) {
+        let peer = PeerNode::from(connection.peer());
+        let PeerNode { region, node } = peer;
+        let service = match region == self.handshaker.local.region {
             true => Some(&self.local_service),
             false => self.remote_service.get(),
         };
@@ -57,25 +56,7 @@ impl Listener {
             let reason = "this node is waiting for its region to bootstrap; try again";
             return connection.close(CloseCode::Done, reason);
         };
-        let first = match (
-            Handshaker::first_message(connection.as_ref()).await,
-            &self.tunnels,
-        ) {
-            (Ok((stream, Message::OpenTunnel(path))), Some(tunnels)) => {
-                let Some(tunnel) = Box::pin(tunnels.accept(connection, stream, &path)).await else {
-                    return;
-                };
-                connection = tunnel;
-                Handshaker::first_message(connection.as_ref()).await
-            }
-            (first, _) => first,
-        };
-        let peer = PeerNode::from(connection.peer());
-        let PeerNode { region, node } = peer;
-        let Err(error) = match first {
-            Ok(first) => self.serve_with(service, &peer, &connection, first).await,
-            Err(error) => Err(error),
-        };
+        let Err(error) = self.serve_with(service, &peer, &connection).await;
         let error = error.with_close_reason(connection.as_ref()).await;
         let failure_text = error_chain(&error);
         connection.close(error.close_code(), &failure_text);
@@ -96,9 +77,8 @@ impl Listener {
         service: &Arc<dyn PeerService>,
         peer: &PeerNode,
         connection: &Arc<dyn Connection>,
-        first: (Stream, Message),
     ) -> Result<Infallible, ConnectionError> {
-        let hello = self.handshaker.accept(connection.as_ref(), first).await;
+        let hello = self.handshaker.accept(connection.as_ref()).await;
         let (mut control, remote) = hello?;
         if service.is_paused(peer) {
             return Err(ConnectionError::Paused(self.handshaker.local.region));

@@ -59,11 +59,8 @@ impl LaneReceipts {
     }
 
     /// Sends queued acknowledgments and retransmission requests until the stream fails.
-    pub(super) async fn run(
-        &self,
-        sender: &mut dyn FrameSender,
-        mut sent: VectorStream,
-    ) -> Result<(), LinkError> {
+    pub(super) async fn run(&self, sender: &mut dyn FrameSender) -> Result<(), LinkError> {
+        let mut sent = VectorStream::default();
         loop {
             self.changed.notified().await;
             let pending = std::mem::take(&mut *self.pending.lock());

@@ -6,11 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use strum::VariantArray as _;
 
 use crate::model::ids::{BackupName, SinkName};
 use crate::model::lifecycle::ExpiredKind;
-use crate::model::merge::MergeFailure;
 use crate::model::rows::ConflictOutcome;
 
 /// A monotonically increasing counter.
@@ -35,18 +33,11 @@ impl Counter {
 #[derive(Debug, Default)]
 pub struct NodeCounters {
     pub conflicts: ConflictCounts,
-    /// Number of reads that invoked a merge handler.
-    pub merges: Counter,
-    /// Counts of failed merges, indexed by [`MergeFailure`].
-    pub merge_failures: [Counter; MergeFailure::VARIANTS.len()],
     /// Number of reads that were sent to another replica because a replica failed.
     pub read_failovers: Counter,
-    /// Number of writes that this node has forwarded to a primary.
-    pub secondary_writes: Counter,
     /// Counts of items expired by bucket lifecycle rules, in the order of [`ExpiredKind::ALL`].
     pub lifecycle_expirations: [Counter; ExpiredKind::ALL.len()],
     pub erasures: ErasureCounts,
-    pub escrow: EscrowCounts,
     pub backups: ByName<BackupName, BackupCounts>,
     pub sinks: ByName<SinkName, SinkCounts>,
 }
@@ -90,19 +81,6 @@ pub struct SinkCounts {
     /// Age of the oldest event that was read from the log but not delivered.
     pub oldest_age_ms: AtomicU64,
     pub dead_letters: AtomicU64,
-}
-
-/// The decrements and transfers of bounded counters that this node executed.
-#[derive(Debug, Default)]
-pub struct EscrowCounts {
-    /// Decrements that used rights already held by this region.
-    pub local: Counter,
-    /// Decrements that succeeded after waiting for rights.
-    pub fetched: Counter,
-    pub sold_out: Counter,
-    pub unavailable: Counter,
-    /// Transfers of rights to other regions.
-    pub transfers: Counter,
 }
 
 /// The progress of erasures, as seen by this node.

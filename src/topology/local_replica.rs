@@ -20,8 +20,6 @@ pub struct LocalReplica {
     region: RegionId,
     incarnation: AtomicU32,
     is_confirmed: AtomicBool,
-    /// The latest incarnation that an operator has declared to have lost data, or 0.
-    declared_loss: AtomicU32,
     started_at: Tick,
     clock: Arc<ClusterClock>,
     peers: Arc<PeerRegions>,
@@ -45,7 +43,6 @@ impl LocalReplica {
             region: identity.region,
             incarnation: AtomicU32::new(identity.incarnation.0),
             is_confirmed: AtomicBool::new(is_confirmed),
-            declared_loss: AtomicU32::new(0),
             started_at,
             clock,
             peers,
@@ -76,36 +73,6 @@ impl LocalReplica {
     pub fn confirm(&self, incarnation: Incarnation) {
         self.incarnation.store(incarnation.0, Ordering::Release);
         self.is_confirmed.store(true, Ordering::Release);
-    }
-
-    /// Returns an upper bound on the incarnations that precede a forced new incarnation. A
-    /// single-node region must already have stored the new incarnation.
-    pub fn previous_incarnation(&self) -> Incarnation {
-        match self.groups.is_single_node() {
-            true => Incarnation(self.replica().incarnation.0.saturating_sub(1)),
-            false => Incarnation::starting_at(self.clock.now(), None),
-        }
-    }
-
-    /// Records that the incarnations up to `lost` may have lost acknowledged writes.
-    pub fn declare_loss(&self, lost: Incarnation) {
-        self.declared_loss.fetch_max(lost.0, Ordering::Relaxed);
-    }
-
-    /// Returns the result of [`Self::declare_loss`], which partitions persist with their next write.
-    pub fn declared_loss(&self) -> Option<Incarnation> {
-        Some(self.declared_loss.load(Ordering::Relaxed))
-            .filter(|lost| *lost > 0)
-            .map(Incarnation)
-    }
-
-    /// Returns the latest incarnation that is known to have lost data in any partition on this node.
-    pub fn lost_incarnation(&self) -> Option<Incarnation> {
-        let lost = |id| self.partitions.read(id, |view| view.lost_incarnation);
-        self.partitions
-            .ids()
-            .map(lost)
-            .fold(self.declared_loss(), Ord::max)
     }
 
     /// Returns the replica ID that this region uses for writes to a partition. In a multi-node

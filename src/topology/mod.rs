@@ -19,7 +19,5 @@ pub mod peer_region;
 pub mod peer_regions;
 pub mod peer_view;
 pub(crate) mod region_table;
-pub mod routing;
 pub mod salvage;
 pub mod signal;
-pub mod takeover;

@@ -1,7 +1,17 @@
 //! The identity of a node in another region.
 
-pub use crate::model::hubs::routes::PeerNode;
+use derive_more::derive::Display;
+
+use crate::model::ids::{NodeId, RegionId};
 use crate::ports::link::{DialTarget, PeerIdentity};
+
+/// A node of another region.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display)]
+#[display("{region}/{node}")]
+pub struct PeerNode {
+    pub region: RegionId,
+    pub node: NodeId,
+}
 
 impl From<&DialTarget> for PeerNode {
     fn from(target: &DialTarget) -> Self {

@@ -8,16 +8,14 @@ use tokio::sync::Notify;
 
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
-use crate::model::region_list::{Epoch, MemberState, RegionList, Secondary};
+use crate::model::region_list::{Epoch, MemberState, RegionList};
 use crate::model::stability::AppliedReport;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Connection;
 use crate::topology::link::Link;
 use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_region::PeerRegion;
-use crate::topology::routing::Routing;
 use crate::topology::signal::{Signal, Subscription};
-use crate::topology::takeover::Takeover;
 
 /// Number of missed heartbeats after which a peer is considered unreachable.
 const MISSED_HEARTBEATS_MAX: u32 = 5;
@@ -27,8 +25,6 @@ pub struct PeerEpoch {
     pub list: Arc<RegionList>,
     /// State of the local region, or `None` if it is waiting to be added.
     pub local_state: Option<MemberState>,
-    /// Settings of the local region, or `None` if it is a primary.
-    pub secondary: Option<Secondary>,
     /// The remote voters, followed by the remote learners.
     regions: Vec<Arc<PeerRegion>>,
     voter_count: usize,
@@ -41,7 +37,6 @@ impl PeerEpoch {
         regions.sort_by_key(|peer| !list.is_voter(&peer.region()));
         Self {
             local_state: list.state(&local),
-            secondary: list.secondary(&local),
             voter_count: regions.partition_point(|peer| list.is_voter(&peer.region())),
             list,
             regions,
@@ -95,8 +90,6 @@ pub struct PeerRegions {
     clock: Arc<ClusterClock>,
     /// Notified when a peer sends an acknowledgment, and when the epoch changes.
     pub acknowledged: Notify,
-    pub routing: Routing,
-    pub takeover: Takeover,
 }
 
 impl PeerRegions {
@@ -108,8 +101,6 @@ impl PeerRegions {
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             clock,
             acknowledged: Notify::new(),
-            routing: Routing::default(),
-            takeover: Takeover::default(),
         }
     }
 
@@ -204,25 +195,6 @@ impl PeerRegions {
             .changing()
             .filter(|entry| entry.state == MemberState::Evicting);
         linked.chain(evicting.map(|entry| (entry.id, None))).collect()
-    }
-
-    /// Returns whether this node forwards the writes of its clients to a primary.
-    pub fn forwards_writes(&self) -> bool {
-        self.current().secondary.is_some() && !self.takeover.is_active()
-    }
-
-    /// Returns the first primary of the region `secondary` that has a reachable leader for
-    /// `partition`. A region that is resyncing or has lost its quorum has no such leader.
-    pub fn available_primary(&self, secondary: RegionId, partition: PartitionId) -> Option<RegionId> {
-        let now = self.clock.tick();
-        let leads = |link: &Arc<Link>| {
-            link.leads().contains(partition)
-                && link.last_ping().is_some()
-                && link.is_reachable(now, self.timeout_ms)
-                && link.outbound().is_some()
-        };
-        let mut primaries = self.list().primaries_for(secondary);
-        primaries.find(|id| self.region(id).is_some_and(|peer| peer.links().iter().any(leads)))
     }
 
     /// Returns the peer region with the given ID.

@@ -8,7 +8,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::model::hubs::HubLayout;
 use crate::model::ids::{PartitionCount, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::region_list::{Comparison, NodeAddress, RegionEntry, RegionList};
@@ -29,7 +28,6 @@ pub(crate) struct RegionTableParts {
     pub(crate) local: PeerNode,
     /// The regions in `regions.toml`. Their nodes take precedence over the nodes in the list.
     pub(crate) configured: BTreeMap<RegionId, Vec<NodeAddress>>,
-    pub(crate) hubs: HubLayout,
     pub(crate) partitions: PartitionCount,
     pub(crate) heartbeat_interval: Duration,
     pub(crate) clock: Arc<ClusterClock>,
@@ -52,8 +50,7 @@ impl RegionTable {
         parts.warn_if_different(&list);
         let durable_epoch = AtomicU32::new(list.epoch().0);
         let first = parts.link(Arc::new(list), None);
-        let mut peers = PeerRegions::new(first, parts.heartbeat_interval, Arc::clone(&parts.clock));
-        peers.routing.layout = parts.hubs.clone();
+        let peers = PeerRegions::new(first, parts.heartbeat_interval, Arc::clone(&parts.clock));
         Self {
             peers: Arc::new(peers),
             parts,

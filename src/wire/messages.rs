@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use crate::model::consensus::{BootstrapResponse, MemberId};
 use crate::model::digest::LeafId;
 use crate::model::hlc::{Hlc, WallTime};
-use crate::model::hubs::routes::{Announcement, PeerNode};
 use crate::model::ids::{
     ClusterName, Incarnation, NodeId, PartitionCount, PartitionId, RegionId, ReplicaId, Seq,
 };
@@ -343,21 +342,6 @@ pub enum Message {
     /// newer, and responds with its durable list. Also sent instead of `Welcome` if the list is the
     /// reason for rejecting the dialing node.
     Regions(Arc<RegionList>),
-    /// The sender's routes and subscriptions. In a cluster with hubs, sent on the control stream
-    /// between neighbors whenever the content changes.
-    Routes(Announcement),
-    /// Makes a new connection one hop of a tunnel. Lists the dialing node, the hubs and the target.
-    /// The handshake follows on the next stream.
-    OpenTunnel(Vec<PeerNode>),
-    /// Response to `OpenTunnel`, once all further hops are connected.
-    TunnelOpened {
-        /// Round-trip time between the sender and the target.
-        round_trip_micros: u32,
-        /// Expiry of the target's certificate in Unix seconds. `None` if the sender is the target.
-        certificate_expires: Option<u32>,
-    },
-    /// Replaces `Heartbeat` on the first hop of a tunnel. The hub adds the other fields.
-    Echo { ping: Ping, echo: Option<Ping> },
 }
 
 impl Message {

@@ -26,7 +26,6 @@ pub mod heartbeat;
 pub mod idempotency;
 pub mod keys;
 pub mod manifest;
-pub mod merge_handler;
 pub mod messages;
 pub mod namespace;
 pub mod pauses;

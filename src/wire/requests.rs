@@ -188,9 +188,6 @@ fn check_transaction(namespace: &Namespace, transaction: &Transaction) -> Result
     if !(1..=limits::OPERATIONS_PER_REQUEST_MAX).contains(&writes.len()) {
         return reject(format!("it has {} writes", writes.len()));
     }
-    if writes.len() > 1 && transaction.moves_rights() {
-        return reject("it moves rights in a batch");
-    }
     let is_colocated = |write: &WriteRequest| {
         // System records share one partition regardless of their keys.
         let is_in_partition = namespace.is_system() || are_colocated(&writes[0].key, &write.key);

@@ -25,7 +25,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 # These pages start their own clusters, on addresses from regions.toml.
 RUNBOOKS = ["docs/operations/disaster-recovery.md"]
-TUTORIALS = ["README.md", "docs/getting-started.md", "docs/guides/change-feeds.md", "docs/guides/merge-handlers.md", *RUNBOOKS]
+TUTORIALS = ["README.md", "docs/getting-started.md", "docs/guides/change-feeds.md", *RUNBOOKS]
 # The metrics of backups, sinks and consumers have samples only if these tables exist.
 DESTINATIONS = """
 [[backup]]

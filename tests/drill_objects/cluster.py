@@ -127,8 +127,6 @@ class Cluster:
         self.name, self.partitions, self.regions = "drill-objects", 16, regions
         # Additional TOML tables for regions.toml.
         self.tables = ""
-        # The hubs of each spoke.
-        self.hubs = {}
         self.atoll, self.directory = atoll, directory
         self.config, self.certificates = directory / "regions.toml", directory / "certs"
         numbers = list(itertools.product(regions, range(1, nodes + 1)))
@@ -150,8 +148,6 @@ class Cluster:
         text += f"objects = {{ garbage_grace_ms = {GARBAGE_GRACE_MS} }}\n"
         for region in self.regions:
             text += f'\n[[region]]\nid = "{region}"\n'
-            if region in self.hubs:
-                text += f"hubs = {json.dumps(self.hubs[region])}\n"
             for node in self.nodes_of(region):
                 text += f'[[region.node]]\nid = "{node.name}"\nhttp = "127.0.0.1:{node.port}"\nquic = "127.0.0.1:{node.port}"\n'
                 text += f's3 = "127.0.0.1:{node.port + 1}"\n'

@@ -6,17 +6,12 @@ import sys
 import backups
 import console
 from clients import clients
-from dns_routing import dns
 from feed import feed
-from handlers import handlers
-from hubs import hubs
 from notifications import notifications
 from runner import run_all
 from search import search
-from secondaries import secondaries
 from shop import shop
 from sso import sso
-from tickets import tickets
 
 CASES = {
     "point-in-time": backups.point_in_time,
@@ -29,16 +24,10 @@ CASES = {
     "console-pages": console.pages,
     "console-security": console.security,
     "console-nodes": console.nodes,
-    "console-routing": console.routing,
     "sso": sso,
     "clients": clients,
     "search": search,
-    "dns": dns,
-    "hubs": hubs,
-    "tickets": tickets,
     "shop": shop,
-    "handlers": handlers,
-    "secondaries": secondaries,
 }
 
 # Exit status that scripts/lib.sh reports as a skipped step.

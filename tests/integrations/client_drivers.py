@@ -170,11 +170,11 @@ class Proxy(socketserver.ThreadingTCPServer):
 
     daemon_threads, request_queue_size = True, 256
 
-    def __init__(self, node, tls=None, host="127.0.0.1"):
-        super().__init__((host, 0), None)
+    def __init__(self, node, tls=None):
+        super().__init__(("127.0.0.1", 0), None)
         if tls:
             self.socket = tls.wrap_socket(self.socket, server_side=True)
-        self.node, self.url = node, f"{'https' if tls else 'http'}://{host}:{self.server_address[1]}"
+        self.node, self.url = node, f"{'https' if tls else 'http'}://127.0.0.1:{self.server_address[1]}"
         self.delay, self.writes, self.is_frozen, self.on_write = 0, 0, False, lambda: None
         threading.Thread(target=self.serve_forever, args=[0.05], daemon=True).start()
 

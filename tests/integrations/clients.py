@@ -212,38 +212,6 @@ def lost_responses(run):
 
 
 @scenario
-def global_name(run):
-    """okhttp#9218 and TykTechnologies/tyk#1485: busy connections ignored a DNS change."""
-    east, west, _ = run.cluster.nodes
-    # Like a DNS change, replacing the proxy's node affects only new connections.
-    name = run.proxies()[0]
-    client, increment = run.client([name]), ["increment", "k", 1]
-
-    def lose_response_and_move(node):
-        name.node, name.on_write = node, lambda: None
-        return b""
-
-    client.write(increment)
-    name.on_write = partial(lose_response_and_move, west)
-    error = fails("outcome_unknown", client.write, increment)
-    equal(error.region, EAST)
-    client.write(increment)
-
-    def repeat():
-        # Keeps the connection to the previous region busy.
-        client.get("other")
-        with contextlib.suppress(CallFailed):
-            return client.write(increment, region=EAST, key=error.key)
-
-    name.node = east
-    until("the client follows the name back", repeat, seconds=30)
-    name.on_write = partial(lose_response_and_move, west)
-    client.write(["put", "plain", ""])
-    run.settle()
-    equal(client.counter("k", region=WEST), 3)
-
-
-@scenario
 def exceeded_quota_is_final(run):
     proxies, body = run.proxies(), b'{"code": "quota_exceeded"}'
     head = b"HTTP/1.1 507 Error\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(body)

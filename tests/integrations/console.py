@@ -12,7 +12,7 @@ from urllib.parse import quote, urlencode
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect, sync_playwright
 
-from cluster import FIRST_PORT, LAST_PORT, REGIONS, Cluster, Skipped, free_ports, until
+from cluster import FIRST_PORT, LAST_PORT, REGIONS, Cluster, Skipped, until
 from harness import MIB, case, check, request, table
 from sso import Mock, restart, rule
 
@@ -291,24 +291,3 @@ def nodes(sandbox):
     console.shows("Unreachable", remote)
     console.finish()
     return "signed in through a provider, drained a node in another region, and saw a node fail"
-
-
-@case
-def routing(sandbox):
-    listen, status, stopped = (f"127.0.0.1:{port}" for port in free_ports(3, LAST_PORT - 500))
-    tables = '\n[dns]\nzone = "atoll.example.org"\n' + "".join(table("dns.region", id=region) for region in REGIONS)
-    for number, address in enumerate((status, stopped), 1):
-        tables += table("dns.server", name=f"ns{number}.example.org", status=address)
-    _, console = start_dev(sandbox, tables)
-    config = sandbox.directory / "regions.toml"
-    sandbox.spawn(sandbox.options.atoll, "dns", "serve", "--config", config, "--listen", listen, "--status-listen", status)
-    console.click("Regions", "link")
-    console.shows("0 responses")
-    console.shows("ns2.example.org: cannot reach")
-    console.submit("Drain clients", confirmation=REGIONS[0])
-    console.shows("Drained")
-    console.audit("routing")
-    console.click("Resume routing")
-    expect(console.page.get_by_role("button", name="Drain clients")).to_have_count(3)
-    console.finish()
-    return "drained and resumed a region while one name server was down"

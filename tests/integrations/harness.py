@@ -29,8 +29,8 @@ class Sandbox(contextlib.ExitStack):
         self.options, self.clusters = options, []
         self.directory = Path(tempfile.mkdtemp(prefix="atoll-integration-"))
 
-    def cluster(self, name, tables="", regions=REGIONS[:1], nodes=1, partitions=16, over_relay=False, prepare=None):
-        """Starts a cluster, by default with a single node. `prepare` can modify it first."""
+    def cluster(self, name, tables="", regions=REGIONS[:1], nodes=1, partitions=16, over_relay=False):
+        """Starts a cluster, by default with a single node."""
         note(f"starting cluster {name}")
         (self.directory / name).mkdir()
         # A random port range allows concurrent runs.
@@ -39,8 +39,6 @@ class Sandbox(contextlib.ExitStack):
         cluster.name, cluster.partitions, cluster.tables = name, partitions, tables
         self.clusters.append(cluster)
         self.callback(cluster.kill_all)
-        if prepare:
-            prepare(cluster)
         cluster.start(over_relay)
         return cluster
 

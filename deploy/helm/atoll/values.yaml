@@ -51,7 +51,7 @@ https:
 trustedProxies: []
 
 # Additional TOML to append to regions.toml: [replication], [clock], [storage], [http], [health],
-# [auth], [audit], [objects], [dns], [[backup]] or [[sink]].
+# [auth], [audit], [objects], [[backup]] or [[sink]].
 options: ""
 
 # Additional volumes and mounts for every node, such as a Secret with the keys and credentials of

@@ -37,7 +37,6 @@ static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         "console.css",
         "diff.js",
         "format.js",
-        "handlers.js",
         "icon.svg",
         "index.html",
         "jobs.js",

@@ -140,7 +140,6 @@ pub(super) async fn create(
         .and_then(|location| location.parse::<RegionId>().ok());
     let is_known = |requested: &RegionId| api.regions.contains(requested);
     let home = requested.filter(is_known).unwrap_or(api.identity.region);
-    let home = api.regions.peers.list().primary_of(home);
     let mut bucket = Bucket {
         id: api.entropy.next_u64(),
         changes: 0,

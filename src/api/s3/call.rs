@@ -179,12 +179,12 @@ impl Call {
         self.head.extensions.get()
     }
 
-    /// Returns the base domain, if the request uses virtual-hosted-style addressing.
+    /// Returns the base domain, if the request may use virtual-hosted-style addressing.
     pub(super) fn domain(&self) -> Option<&str> {
-        let host = || header_text(&self.head.headers, "host").unwrap_or_default();
-        let mut domains = self.api.settings.s3_domains.iter().map(String::as_str);
-        domains
-            .find(|domain| bucket_in_host(host(), domain).is_some())
+        self.api
+            .settings
+            .s3_domain
+            .as_deref()
             .filter(|_| self.gateway().is_none())
     }
 

@@ -4,7 +4,7 @@
 //! An upload ID encodes the region that initiated the upload. All reads and writes of the upload's
 //! rows are routed to that region, so every call observes all earlier calls. Part data is stored in
 //! the region that received it. Other regions fetch the data once they have a row that refers to
-//! it. A secondary initiates uploads in its primary.
+//! it.
 
 use std::sync::Arc;
 
@@ -60,12 +60,7 @@ pub(super) fn map_missing_upload(err: S3Error) -> S3Error {
 fn new_id(call: &Call, bucket: &OpenBucket) -> String {
     let api = &call.api;
     let (now, random) = (api.clock.now().as_millis(), api.entropy.next_u64());
-    upload_id(
-        now,
-        random,
-        bucket.settings.id,
-        bucket.region.unwrap_or(api.identity.region),
-    )
+    upload_id(now, random, bucket.settings.id, api.identity.region)
 }
 
 /// Returns the row key of a part. Part number 0 addresses the head row, which holds the upload's
@@ -145,12 +140,11 @@ pub(super) async fn create(
     request: S3Request<CreateMultipartUploadInput>,
 ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
     let input = request.input;
-    let (mut bucket, key) = (call.bucket().await?, key(&input.key)?);
+    let (bucket, key) = (call.bucket().await?, key(&input.key)?);
     let (algorithm, kind) = checksum_settings(&input)?;
     let tags = tags::from_header(input.tagging.as_deref())?;
     tags::check_new(call, (&bucket, &key), &tags)?;
     let acl_header = acl::for_new_object(call, &bucket, &key, &request.headers)?;
-    bucket.region = call.api.regions.new_upload_region(&bucket.name, &key);
     let id = new_id(call, &bucket);
     let upload = (UPLOAD.to_owned(), id.clone());
     let headers = stored_headers(&call.head.headers).into_iter().chain(acl_header);

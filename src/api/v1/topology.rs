@@ -40,9 +40,6 @@ struct TopologyRegion {
     reachable: bool,
     /// URLs of the region's nodes in regions.toml. They may be unreachable from the client.
     endpoints: Vec<String>,
-    /// The region's hubs in order of preference; absent if the region is part of the mesh.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    hubs: Vec<String>,
 }
 
 async fn get(api: &DataApi) -> HttpResult {
@@ -51,9 +48,7 @@ async fn get(api: &DataApi) -> HttpResult {
     regions.sort_unstable();
     let describe = |region: RegionId| {
         let nodes = api.settings.node_urls.iter().filter(|(id, _)| *id == region);
-        let hubs = api.relay.router.peers.routing.layout.hubs_of(region);
         TopologyRegion {
-            hubs: hubs.iter().map(ToString::to_string).collect(),
             region: region.to_string(),
             reachable: api.relay.can_reach(Target { region, node: None }),
             endpoints: nodes.map(|(_, url)| url.clone()).collect(),

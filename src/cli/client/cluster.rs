@@ -83,9 +83,6 @@ pub(crate) struct PeerStatus {
     pub(crate) state: Option<String>,
     /// `up`, `down`, `paused` or `quarantined`.
     pub(crate) link: String,
-    /// The hubs on the route to the peer, nearest first.
-    #[serde(default)]
-    pub(crate) via: Vec<String>,
     pub(crate) rtt_ms: Option<f64>,
     /// Replication lag behind the peer; 0 when idle and caught up.
     pub(crate) lag_ms: Option<f64>,
@@ -246,40 +243,13 @@ impl Client {
     }
 
     /// Adds a region. `nodes` is a comma-separated list of `NAME=HOST:PORT`.
-    pub(crate) async fn add_region(
-        &self,
-        region: RegionId,
-        nodes: Option<&str>,
-        role: &[(&'static str, String)],
-    ) -> Result<(), ClientError> {
+    pub(crate) async fn add_region(&self, region: RegionId, nodes: Option<&str>) -> Result<(), ClientError> {
         let path = RequestPath::new("/v1/cluster/regions")
             .query("region", region.as_str())
             .query_optional("nodes", nodes);
-        let path = role
-            .iter()
-            .fold(path, |path, (name, value)| path.query(name, value));
         let operation = || format!("add region {region}");
         self.send(Request::new(Method::POST, path), &operation).await?;
         Ok(())
-    }
-
-    /// Changes a region's role. `action` is `promote` or `demote`.
-    pub(crate) async fn set_role(
-        &self,
-        region: RegionId,
-        action: &str,
-        query: &[(&'static str, String)],
-    ) -> Result<(), ClientError> {
-        let path = RequestPath::new("/v1/cluster/regions")
-            .segment(region.as_str())?
-            .segment(action)?;
-        let path = query
-            .iter()
-            .fold(path, |path, (name, value)| path.query(name, value));
-        let operation = || format!("{action} region {region}");
-        self.send(Request::new(Method::POST, path), &operation)
-            .await
-            .map(drop)
     }
 
     pub(crate) async fn workers(&self) -> Result<WithRawJson<Workers>, ClientError> {

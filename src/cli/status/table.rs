@@ -145,13 +145,10 @@ fn node_cells(status: &NodeStatus) -> Vec<Cell> {
 
 fn peer_cells(peer: &PeerStatus) -> Vec<Cell> {
     // Show the peer's state only if the link state does not already imply it.
-    let mut name = match peer.state.as_deref() {
+    let name = match peer.state.as_deref() {
         Some(state) if state != "healthy" && peer.link == "up" => format!("{} ({state})", peer.region),
         _ => peer.region.clone(),
     };
-    if !peer.via.is_empty() {
-        name = format!("{name} via {}", peer.via.join(", "));
-    }
     let span = |ms: Option<f64>| ms.map_or_else(|| "-".to_owned(), text::milliseconds);
     vec![
         plain(&name),

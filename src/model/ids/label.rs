@@ -117,11 +117,6 @@ label_type!(
     "tenant"
 );
 label_type!(
-    /// Name of an uploaded merge handler. Unique within a tenant.
-    HandlerName,
-    "handler"
-);
-label_type!(
     /// Name of a `[[backup]]` in `regions.toml`.
     BackupName,
     "backup"

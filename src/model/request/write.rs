@@ -8,13 +8,12 @@ use crate::model::bucket::BucketRevision;
 use crate::model::change::ConflictPolicy;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::Idempotency;
-use crate::model::ids::{Key, Namespace, RegionId};
+use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
 use crate::model::notification::Notification;
 use crate::model::policy::Permission;
-use crate::model::record::{RecordId, RecordType, RowId, Version};
+use crate::model::record::{RecordId, RowId, Version};
 use crate::model::rows::Operation;
-use crate::model::rows::bounded::{BoundedOperation, BoundedRejection};
 use crate::model::rows::counter::CounterOverflow;
 
 /// Precondition for a write to a register, counter, set member, map field or object (RFC 9110,
@@ -123,13 +122,11 @@ impl WriteRequest {
         match self.operation {
             Operation::PutRegister { .. }
             | Operation::AddCounter { .. }
-            | Operation::Bounded(BoundedOperation::Create { .. } | BoundedOperation::Add(_))
             | Operation::UpdateSet { .. }
             | Operation::UpdateMap { .. }
             | Operation::PutFlag { .. } => Permission::PutRecord,
             Operation::DeleteRegister { .. }
             | Operation::ResetCounter
-            | Operation::Bounded(BoundedOperation::Delete)
             | Operation::DeleteFlag
             | Operation::Drop(_)
             | Operation::Sweep(_)
@@ -140,7 +137,6 @@ impl WriteRequest {
             Operation::RemoveObjectVersion { .. } | Operation::ExpireVersion { .. } => {
                 Permission::DeleteObjectVersion
             }
-            Operation::Bounded(_) => Permission::ConfigureNamespace,
             Operation::TagObject { .. } => Permission::PutObjectTagging,
             Operation::SetObjectAcl { .. } => Permission::PutObjectAcl,
         }
@@ -208,37 +204,6 @@ impl Transaction {
             ) && !matches!(write.operation, Operation::UpdateUpload { .. })
         };
         self.writes.iter().any(is_conditional)
-    }
-
-    /// Returns whether retries depend on the idempotency key for a correct result, as they do for
-    /// counter updates and conditional writes.
-    #[must_use]
-    pub fn needs_deduplication(&self) -> bool {
-        let is_repeatable = |write: &WriteRequest| {
-            write.precondition == Precondition::None
-                && matches!(
-                    write.operation.record_type(),
-                    RecordType::Register | RecordType::Set | RecordType::Map | RecordType::Flag
-                )
-        };
-        self.idempotency.is_some() && !self.writes.iter().all(is_repeatable)
-    }
-
-    /// Returns the operations on bounded counters, with their keys.
-    pub fn bounded_operations(&self) -> impl Iterator<Item = (&Key, BoundedOperation)> {
-        self.writes.iter().filter_map(|write| match write.operation {
-            Operation::Bounded(operation) => Some((&write.key, operation)),
-            _ => None,
-        })
-    }
-
-    /// Returns whether the transaction moves the rights of a bounded counter. Such a transaction has
-    /// one write, and runs in the region that holds the rights even if clients cannot write there.
-    #[must_use]
-    pub fn moves_rights(&self) -> bool {
-        use BoundedOperation::{Grant, Rebalance, Reclaim};
-        self.bounded_operations()
-            .any(|(_, operation)| matches!(operation, Grant { .. } | Rebalance { .. } | Reclaim { .. }))
     }
 
     /// Returns whether the transaction writes objects or multipart uploads.
@@ -346,12 +311,6 @@ pub enum WriteRejection {
         limits::TRANSACTION_READ_BYTES_MAX
     )]
     ReadLimitExceeded,
-    #[error(transparent)]
-    Bounded(#[from] BoundedRejection),
-    /// The idempotency key is pinned to another region, to which the coordinator forwards the
-    /// write. Clients receive this rejection only if the write had already been forwarded.
-    #[error("an earlier attempt with this idempotency key was forwarded to region {0}: retry there")]
-    Pinned(RegionId),
 }
 
 /// Rejection of a whole transaction because one of its writes was rejected.

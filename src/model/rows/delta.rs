@@ -11,7 +11,6 @@ use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::object::{ObjectValue, ObjectVersion};
 use crate::model::record::RecordType;
-use crate::model::rows::bounded::BoundedDelta;
 use crate::model::rows::counter::{CounterExpiration, CounterFold};
 use crate::model::rows::{Collection, Purge};
 
@@ -100,8 +99,6 @@ pub enum Delta {
         hlc: Hlc,
         value: ObjectValue,
     },
-    /// Changes a bounded counter.
-    Bounded(Box<BoundedDelta>),
 }
 
 impl Delta {
@@ -122,7 +119,6 @@ impl Delta {
                 RecordType::Object
             }
             Self::UploadPut { .. } | Self::UploadRemove { .. } => RecordType::Upload,
-            Self::Bounded(_) => RecordType::BoundedCounter,
             Self::Purge(purge) => purge.record_type,
             Self::Drop(collection) => collection.record_type(),
         }
@@ -190,7 +186,7 @@ impl Delta {
                 | Self::Purge(_)
                 | Self::CounterFold(_)
                 | Self::Drop(_)
-        ) || matches!(self, Self::Bounded(delta) if matches!(**delta, BoundedDelta::Remove(_)))
+        )
     }
 
     /// Returns the approximate size of the delta in a commit, excluding the record ID.
@@ -218,7 +214,6 @@ impl Delta {
             Self::UploadPut { value, .. } => value.size_bytes(),
             Self::Purge(purge) => (purge.expired.len() + purge.stable.len()) * DOT_BYTES,
             Self::CounterFold(fold) => (fold.sources.len() + 2) * DOT_BYTES,
-            Self::Bounded(delta) => delta.size_bytes(),
             _ => 16,
         }
     }

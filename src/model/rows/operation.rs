@@ -10,10 +10,8 @@ use crate::model::bucket::Versioning;
 use crate::model::change::{Content, DOT_BYTES};
 use crate::model::hlc::Hlc;
 use crate::model::ids::SubKey;
-use crate::model::limits;
 use crate::model::object::{ObjectVersion, null_version, pair_bytes};
 use crate::model::record::{RecordType, RowId, Version};
-use crate::model::rows::bounded::BoundedOperation;
 use crate::model::rows::{Collection, Purge};
 use crate::model::vector::VersionVector;
 
@@ -133,8 +131,6 @@ pub enum Operation {
         hlc: Hlc,
         version: Arc<ObjectVersion>,
     },
-    /// Changes a bounded counter.
-    Bounded(BoundedOperation),
 }
 
 impl Operation {
@@ -145,7 +141,6 @@ impl Operation {
         match id.record.record_type {
             RecordType::Register => Self::DeleteRegister { context: None },
             RecordType::Counter => Self::ResetCounter,
-            RecordType::BoundedCounter => Self::Bounded(BoundedOperation::Delete),
             RecordType::Flag => Self::DeleteFlag,
             RecordType::Set => Self::UpdateSet {
                 add: Vec::new(),
@@ -187,7 +182,6 @@ impl Operation {
         match self {
             Self::PutRegister { .. } | Self::DeleteRegister { .. } => RecordType::Register,
             Self::AddCounter { .. } | Self::ResetCounter => RecordType::Counter,
-            Self::Bounded(_) => RecordType::BoundedCounter,
             Self::UpdateSet { .. } => RecordType::Set,
             Self::UpdateMap { .. } => RecordType::Map,
             Self::PutFlag { .. } | Self::DeleteFlag => RecordType::Flag,
@@ -270,8 +264,6 @@ impl Operation {
                 purge.part.as_ref().map_or(0, |part| part.as_str().len()) + purge.expired.len() * DOT_BYTES
             }
             Self::Erase { part, .. } => part.as_ref().map_or(0, |part| part.as_str().len()) + 64,
-            // The delta has up to one balance per region.
-            Self::Bounded(_) => limits::REGIONS_MAX * DOT_BYTES,
             _ => 16,
         }
     }

@@ -93,14 +93,6 @@ impl ClusterBuilder {
         self
     }
 
-    /// Adds a region that connects only to `hubs`.
-    pub(crate) fn spoke(self, id: &str, nodes: usize, hubs: &[&str]) -> Self {
-        let index = self.tables.len();
-        let mut builder = self.region(id, nodes);
-        builder.tables.insert(index + 1, format!("hubs = {hubs:?}"));
-        builder
-    }
-
     /// Sets the number of partitions (default 4). Raft groups carry several partitions only if
     /// there are at least 8, or at least 16 in a region of more than three nodes.
     pub(crate) fn partitions(self, partitions: u32) -> Self {

@@ -31,19 +31,12 @@ pub(crate) fn build(
         write_timeout: config.http.request_timeout,
         body_timeout: Duration::from_millis(limits::BODY_READ_MS_MAX),
         node_urls: config.http_urls(),
-        secondaries: config.secondaries.clone(),
         zones: config
             .nodes()
             .filter_map(|(_, node)| Some((node.id.to_string(), node.zone.as_ref()?.to_string())))
             .collect(),
         s3_url: config.s3_url(&node.identity.node),
-        s3_domains: config
-            .dns
-            .iter()
-            .flat_map(|dns| dns.s3_domains())
-            .chain(config.objects.domain.clone())
-            .collect(),
-        dns: config.dns.clone(),
+        s3_domain: config.objects.domain.clone(),
         s3_global_names: config.objects.global_names,
         s3_acls: config.objects.acls,
         sinks: config.sinks.clone(),
@@ -58,7 +51,6 @@ pub(crate) fn build(
         entropy: Arc::clone(&node.entropy),
     });
     let data = DataApi {
-        merge_handlers: Arc::clone(&coordinator.merge_handlers),
         relay: Relay::new(Arc::clone(&coordinator.relay_router)),
         identity: node.identity,
         settings: Arc::clone(&settings),
@@ -85,7 +77,6 @@ pub(crate) fn build(
         regions: Arc::clone(&coordinator.regions),
         access_keys: Arc::clone(&coordinator.access_keys),
         audit_heads: Arc::clone(&coordinator.audit_heads),
-        iam: Arc::clone(&coordinator.iam),
         departures: Arc::clone(&coordinator.departures),
         departure_survey: Arc::clone(&coordinator.departure_survey),
         inspector: Arc::clone(&coordinator.inspector),
@@ -94,7 +85,6 @@ pub(crate) fn build(
         security: Arc::clone(&security),
         region_admin: Arc::clone(&coordinator.region_admin),
         erasures,
-        merge_handlers: Arc::clone(&coordinator.merge_handlers),
         backups: Arc::clone(&consumers.backups),
         feeds: Arc::clone(&consumers.feeds),
         sinks: Arc::clone(&consumers.sinks),
@@ -102,8 +92,6 @@ pub(crate) fn build(
         replication_admin: Arc::clone(&coordinator.replication_admin),
     };
     let health = HealthApi {
-        identity: node.identity,
-        namespaces: Arc::clone(&node.namespaces),
         access: Arc::clone(&node.access),
         status: Arc::clone(&node.status),
         render_metrics,

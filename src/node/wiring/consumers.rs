@@ -46,7 +46,6 @@ pub(crate) fn build(
         log: Arc::clone(log),
         jobs: component!(Jobs: node.{entropy}, log, iam),
         admitter: Arc::clone(admitter),
-        merge_handlers: Arc::clone(&coordinator.merge_handlers),
         objects: objects.clone(),
         fetcher: row_fetcher(node),
         raft: raft.cloned(),

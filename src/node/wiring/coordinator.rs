@@ -16,7 +16,6 @@ use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::departures::Departures;
 use crate::coordinator::dropped_data::DroppedData;
 use crate::coordinator::elections::Elections;
-use crate::coordinator::escrow::{Escrow, Rebalancer};
 use crate::coordinator::executor::Executor;
 use crate::coordinator::failover::Failover;
 use crate::coordinator::forward::Forwarder;
@@ -28,7 +27,6 @@ use crate::coordinator::iam::IamRecords;
 use crate::coordinator::inspector::Inspector;
 use crate::coordinator::local_chunks::LocalChunks;
 use crate::coordinator::membership::Membership;
-use crate::coordinator::merge_handlers::MergeHandlers;
 use crate::coordinator::node_admin::NodeAdmin;
 use crate::coordinator::node_forwarder::NodeForwarder;
 use crate::coordinator::peers::PeerHandler;
@@ -99,7 +97,6 @@ pub(crate) struct Coordinator {
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
     pub(crate) access_keys: Arc<AccessKeys>,
     pub(crate) iam: Arc<IamRecords>,
-    pub(crate) merge_handlers: Arc<MergeHandlers>,
     pub(crate) region_log: Arc<RegionLog>,
     pub(crate) audit_heads: Arc<AuditHeads>,
     pub(crate) departures: Arc<Departures>,
@@ -153,7 +150,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, namespaces, tracer}, raft, replicas, global_quorum);
     let gatherer = component!(Gatherer: node.{identity}, replicas, node_forwarder);
     let forwarder = component!(Forwarder:
-        node.{identity, counters}, regions, replicas, sessions, node_forwarder, gatherer);
+        node.{identity}, regions, replicas, sessions, node_forwarder, gatherer);
     let failover = component!(Failover:
         node.{identity, peers, groups, counters},
         regions, replicas, sessions, guarantees, node_forwarder, gatherer);
@@ -171,16 +168,9 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let settings = component!(Settings:
         node.{identity, namespaces},
         regions, replicas, settings_store, confirmations, buckets, handovers, elections);
-    let transfers = Arc::default();
-    let escrow = component!(Escrow:
-        node.{clock, peers, local_replica, namespaces, counters},
-        shippers, regions, sessions, global_quorum, reader, writer, transfers);
     let executor = component!(Executor:
         node.{identity, groups, namespaces},
-        admitter, replicas, guarantees, reader, writer, escrow, forwarder, failover, settings);
-    let (compiled, upload_lock) = (Arc::default(), Arc::default());
-    let merge_handlers = component!(MergeHandlers:
-        node.{database, namespaces, counters}, settings_store, confirmations, executor, compiled, upload_lock);
+        admitter, replicas, guarantees, reader, writer, forwarder, failover, settings);
     let iam = component!(IamRecords: node.{clock}, executor);
     let access_keys = component!(AccessKeys:
         node.{identity, clock, peers, groups, access}, replicas, sessions, iam);
@@ -204,8 +194,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let departure_survey = component!(DepartureSurvey:
         node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
     let departures = component!(Departures:
-        node.{identity, clock, local_replica, peers, groups, partitions},
-        membership, handovers, executor, departure_survey);
+        node.{identity, clock, peers, groups, partitions}, membership, handovers, executor, departure_survey);
     let max_clock_drift = parts.max_clock_drift;
     let region_log = component!(RegionLog:
         node.{identity, clock, database, peers, groups, partitions}, replicas, router, max_clock_drift);
@@ -230,7 +219,6 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         chunk_replicator,
         access_keys,
         iam,
-        merge_handlers,
         region_log,
         audit_heads,
         departures,
@@ -259,7 +247,6 @@ pub(crate) fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supe
     Arc::clone(&coordinator.access_keys).start(supervisor);
     Arc::clone(&coordinator.usage_refresher).start(supervisor);
     Arc::clone(&coordinator.dropped_data).start(supervisor);
-    Rebalancer::start(Arc::clone(&coordinator.executor), supervisor);
     if let Some(log) = &node.audit {
         Arc::clone(&coordinator.audit_heads).start(Arc::clone(log), supervisor);
     }

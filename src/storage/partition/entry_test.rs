@@ -218,7 +218,6 @@ fn any_transactions() -> impl Strategy<Value = Vec<Transaction>> {
             key: IdempotencyKey::new(&format!("i{key}")).unwrap(),
         },
         fingerprint: Fingerprint([fingerprint; 32]),
-        pin_to: None,
     });
     let transaction = (
         proptest::collection::vec(any_write(), 1..4),

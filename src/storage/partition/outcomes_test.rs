@@ -133,7 +133,6 @@ fn add(key: &str, amount: i64, fingerprint: u8) -> Transaction {
         idempotency: Some(Idempotency {
             scope: scope(key),
             fingerprint: Fingerprint([fingerprint; 32]),
-            pin_to: None,
         }),
     }
 }

@@ -266,7 +266,6 @@ fn transaction(partition: PartitionId, write: &Write) -> Transaction {
             key: IdempotencyKey::new(&format!("i{key}")).unwrap(),
         },
         fingerprint: Fingerprint([key; 32]),
-        pin_to: None,
     });
     Transaction {
         bucket: None,

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use atoll::model::consensus::{BootstrapResponse, BootstrapState, GroupId, SplitLevel};
 use atoll::model::hlc::{Hlc, WallTime};
-use atoll::model::hubs::routes::{Announcement, PeerNode};
 use atoll::model::ids::{Incarnation, PartitionCount, PartitionId};
 use atoll::model::raft::Term;
 use atoll::model::replication::leadership::LeadershipClaim;
@@ -160,33 +159,9 @@ fn cross_region_messages() -> Vec<Message> {
     ]
 }
 
-/// Returns the messages of clusters with hubs.
-fn hub_messages() -> Vec<Message> {
-    let node = PeerNode {
-        region: "eu".parse().unwrap(),
-        node: "eu-1".parse().unwrap(),
-    };
-    let ping = Ping { boot_id: 7, tick: 9 };
-    vec![
-        Message::Routes(Announcement {
-            routes: [(node, vec![node])].into(),
-            subscriptions: [node.region].into(),
-        }),
-        Message::OpenTunnel(vec![node; 3]),
-        Message::TunnelOpened {
-            round_trip_micros: 80_000,
-            certificate_expires: Some(1_790_000_000),
-        },
-        Message::Echo {
-            ping,
-            echo: Some(ping),
-        },
-    ]
-}
-
 /// Returns seeds for the message and batch targets.
 pub(super) fn messages() -> Vec<Seed> {
-    let all = [intra_region_messages(), cross_region_messages(), hub_messages()].concat();
+    let all = [intra_region_messages(), cross_region_messages()].concat();
     let mut seeds = valid("message", all.iter().map(|message| message.encode().to_vec()));
     let Batch::Zstd { plain_bytes, bytes } = Packer::new(1).pack(commits()) else {
         panic!("expected a compressed batch")

@@ -30,7 +30,6 @@ use atoll::model::results::{
     PartitionDigest, QueryResult, UploadPartView, UploadView,
 };
 use atoll::model::rows::ObjectSummary;
-use atoll::model::rows::bounded::BoundedOperation;
 use atoll::model::search::{Attribute, Comparison, Condition, Search, SearchPage};
 use atoll::model::session::{Consistency, SessionToken};
 use atoll::model::trace::{SpanId, TraceContext, TraceId};
@@ -85,7 +84,6 @@ fn writes() -> Vec<WriteRequest> {
         write(map, Precondition::None),
         write(Operation::PutFlag { enabled: true }, Precondition::None),
         write(Operation::DeleteFlag, Precondition::None),
-        write(Operation::Bounded(BoundedOperation::Add(-2)), Precondition::None),
         write(
             Operation::PutObject {
                 version: samples::object(samples::chunks()),
@@ -402,7 +400,6 @@ pub(super) fn all() -> Vec<Seed> {
                 key: IdempotencyKey::new("6f9619ff-8b86").unwrap(),
             },
             fingerprint: Fingerprint::from_parts(&[b"PUT"]),
-            pin_to: Some(Box::new("eu".parse().unwrap())),
         }),
     };
     let written = each.chain([batch]).map(Action::Write);

@@ -19,8 +19,6 @@ import {
 
 const POLL_MS = 2000;
 const SAMPLES_MAX = 90;
-/** Larger clusters are drawn as a tree. */
-const ELLIPSE_REGIONS_MAX = 6;
 
 /** Traffic while the overview was open, oldest first. Nodes store no history. */
 const samples = [];
@@ -54,7 +52,6 @@ async function overview() {
   const links = regions.flatMap(({ name, peers }) =>
     peers.map((peer) => ({ from: name, ...peer })),
   );
-  const hasHubs = regions.some(({ name }) => hubsOf(name).length);
   return [
     h(
       ".tiles",
@@ -74,20 +71,14 @@ async function overview() {
     ),
     h(
       ".split",
-      hasHubs || regions.length > ELLIPSE_REGIONS_MAX
-        ? card(
-            "Replication",
-            hasHubs && muted("Thin lines lead to fallback hubs"),
-            tree(regions, links),
-          )
-        : card("Replication", muted("Round-trip times"), diagram(regions, links)),
+      card("Replication", muted("Round-trip times"), diagram(regions, links)),
       h(".stack", state.topology.dev && partitionControls(regions), problems(regions)),
     ),
     card(
       "Links",
-      hasHubs && muted("Working links through hubs are omitted"),
+      null,
       table(
-        links.filter(({ via, link }) => !via || link !== "up"),
+        links,
         {
           Link: (link) => `${link.from} → ${link.region}`,
           State: (link) => badge(link.link),
@@ -174,79 +165,21 @@ function diagram(regions, links) {
   const ys = placed.map(({ y }) => y);
   const [top, bottom] = [Math.min(...ys) - 65, Math.max(...ys) + 65];
   const viewBox = [-radiusX - 85, top, 2 * radiusX + 170, bottom - top].join(" ");
+  const description = regions.map(({ name, health }) => `${name} is ${health}`).join(", ");
   return h(
     "svg.diagram",
-    { viewBox, role: "img", "aria-label": describe(regions) },
+    { viewBox, role: "img", "aria-label": description },
     edges,
     placed.map(vertex),
   );
 }
 
-const hubsOf = (name) => state.topology.regions.find(({ region }) => region === name)?.hubs ?? [];
-
-/** Draws each spoke to the right of its preferred hub. Arcs on the left connect the mesh. */
-function tree(regions, links) {
-  const [columnWidth, rowHeight, halfWidth, arcWidth] = [innerWidth < 700 ? 190 : 300, 44, 70, 50];
-  const parent = ({ name }) =>
-    hubsOf(name).find((hub) => regions.some((other) => other.name === hub));
-  const children = Map.groupBy(regions, parent);
-  const placed = [];
-  let rows = 0;
-  const place = (region, x) => {
-    const first = rows;
-    for (const child of children.get(region.name) ?? []) place(child, x + columnWidth);
-    rows = Math.max(rows, first + 1);
-    placed.push({ ...region, x, y: (rowHeight * (first + rows)) / 2 });
-  };
-  for (const region of children.get(undefined)) place(region, 0);
-  const connector = (one, other) => {
-    const isMesh = !parent(one) && !parent(other) && one.y < other.y;
-    if (!isMesh && !hubsOf(one.name).includes(other.name)) return null;
-    const bend = isMesh
-      ? -halfWidth - 15 - (arcWidth * (other.y - one.y)) / (rowHeight * rows)
-      : (one.x + other.x) / 2;
-    const end = other.x + (isMesh ? -halfWidth : halfWidth);
-    const kind = isMesh || parent(one) === other.name ? "" : ".fallback";
-    return h(
-      `g.edge${kind}.${toneOf(linksBetween(one, other, links).worst.link)}`,
-      h("path", {
-        d: `M${one.x - halfWidth} ${one.y}C${bend} ${one.y} ${bend} ${other.y} ${end} ${other.y}`,
-      }),
-    );
-  };
-  const label = ({ name, health, x, y }) =>
-    h(
-      `g.vertex.${toneOf(health)}`,
-      { transform: `translate(${x} ${y})` },
-      h("rect", { x: -halfWidth, y: -18, width: 2 * halfWidth, height: 36, rx: 10 }),
-      h("text.title", { y: -2 }, truncate(name, 17)),
-      h("text", { y: 12 }, words(health)),
-    );
-  const width = Math.max(...placed.map(({ x }) => x)) + 2 * halfWidth + arcWidth + 20;
-  const height = rowHeight * rows + 20;
-  const viewBox = [-halfWidth - arcWidth - 5, -10, width, height].join(" ");
-  return h(
-    "svg.diagram.tree",
-    { viewBox, height, role: "img", "aria-label": describe(regions) },
-    placed.flatMap((one) => placed.map((other) => connector(one, other))),
-    placed.map(label),
-  );
-}
-
-const describe = (regions) => regions.map(({ name, health }) => `${name} is ${health}`).join(", ");
-
-/** Returns the reports from both ends of a link, and the report with the worse state. */
-function linksBetween(one, other, links) {
+function edge(one, other, links, regionCount) {
   const ends = [one.name, other.name];
   const both = links.filter((link) => ends.includes(link.from) && ends.includes(link.region));
   const worst = both.find(({ link }) => link === "paused") ??
     both.find(({ link }) => link !== "up") ??
     both[0] ?? { link: "unknown" };
-  return { both, worst };
-}
-
-function edge(one, other, links, regionCount) {
-  const { both, worst } = linksBetween(one, other, links);
   const backlog = both.reduce((sum, link) => sum + link.backlog_changes, 0);
   const lines = [
     worst.link === "up" ? duration(worst.rtt_ms) : words(worst.link),

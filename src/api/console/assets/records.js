@@ -14,7 +14,6 @@ import {
   request,
 } from "./api.js";
 import { bytes, number, time, truncate } from "./format.js";
-import { handlersCard } from "./handlers.js";
 import { RECORD_TYPES, recordPage } from "./record.js";
 import {
   badge,
@@ -59,15 +58,7 @@ export function recordsPage(params) {
   const lists = Object.keys(RECORD_TYPES).map((tab) => [tab, () => keyList({ ...params, tab })]);
   return [
     header(name(namespace), [link("Records", "records"), " / ", namespace], open),
-    tabs(
-      params,
-      { namespace },
-      {
-        ...Object.fromEntries(lists),
-        changes,
-        settings: () => [settings(params), handlersCard(namespace)],
-      },
-    ),
+    tabs(params, { namespace }, { ...Object.fromEntries(lists), changes, settings }),
   ];
 }
 
@@ -124,7 +115,7 @@ function keyList({ namespace, tab, prefix, after }) {
             Version: (row) => h("code", row.version),
           }),
         },
-        empty(`No ${tab.replace("_", " ")} here`, RECORD_TYPES[tab].description),
+        empty(`No ${tab} here`, RECORD_TYPES[tab].description),
       ),
       pager(page.next),
     ];
@@ -199,7 +190,7 @@ const eventTable = (events) =>
 function settings({ namespace }) {
   const url = path`data/${namespace}`;
   const choices = [
-    ["conflict_policy", "Conflict policy", null, "lww, siblings or custom:HANDLER"],
+    ["conflict_policy", "Conflict policy", ["lww", "siblings"]],
     [
       "default_consistency",
       "Default consistency",
@@ -214,11 +205,10 @@ function settings({ namespace }) {
     const edit = () =>
       dialog(
         "Edit settings",
-        choices.map(([key, label, options, hint]) =>
+        choices.map(([key, label, options]) =>
           field(key, label, {
             value: current(key),
-            hint,
-            options: options && [...new Set([...options, current(key)])],
+            options: [...new Set([...options, current(key)])],
           }),
         ),
         (values) => {

@@ -64,7 +64,6 @@ fn status_serializes_all_fields() {
             partitions: vec![PartitionId(0)],
         }],
         peers: vec![PeerView {
-            via: Vec::new(),
             region: "eu-west".parse().unwrap(),
             state: RegionState::Degraded,
             link: LinkState::Up,

@@ -11,16 +11,13 @@ mod conflicts;
 pub(crate) mod consumers;
 pub(crate) mod departures;
 pub(crate) mod digest;
-pub(crate) mod dns;
 pub(crate) mod erasures;
 pub(crate) mod keys;
-pub(crate) mod merge_handlers;
 pub(crate) mod missing_objects;
 pub(crate) mod nodes;
 pub(crate) mod recovery;
 pub(crate) mod regions;
 mod remote_region;
-pub(crate) mod roles;
 pub(crate) mod scrub;
 pub(crate) mod sinks;
 mod status;
@@ -142,13 +139,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Adds a region. It joins as a learner, resyncs, and becomes active once it has caught up.",
         Handler::Operators("region.add", |api, http| Box::pin(regions::add(api, http))),
     )
-    .query(&[
-        Text("region", "Name of the new region"),
-        NODES,
-        roles::ROLE,
-        roles::PRIMARY,
-        roles::TAKEOVER,
-    ])
+    .query(&[Text("region", "Name of the new region"), NODES])
     .responses(202, "The region is joining", json::<regions::Regions>()),
     Endpoint::new(
         Get,

@@ -132,9 +132,6 @@ struct Peer {
     /// `up`, `down`, `paused`, `quarantined` (the peer's clock is ahead) or `resync` (required log
     /// entries have been truncated).
     link: &'static str,
-    /// The hubs on the route to the peer, nearest first; absent if the route is direct or missing.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    via: Vec<String>,
     /// Round-trip time; null while there is no connection.
     rtt_ms: Option<f64>,
     /// Replication lag behind the peer, in milliseconds; 0 when idle and caught up.
@@ -235,7 +232,6 @@ impl From<PeerView> for Peer {
             region: view.region.to_string(),
             state: view.state.name(),
             link: view.link.name(),
-            via: view.via.iter().map(ToString::to_string).collect(),
             rtt_ms: view.rtt_ms,
             lag_ms: view.lag_ms,
             behind_changes: view.behind_changes,

@@ -25,15 +25,7 @@ use crate::model::record::RecordType;
 use crate::ports::clock::Clock as _;
 use crate::wire::consumer::ConsumerId;
 
-const TYPES: &[&str] = &[
-    "register",
-    "counter",
-    "set",
-    "map",
-    "flag",
-    "bounded_counter",
-    "object",
-];
+const TYPES: &[&str] = &["register", "counter", "set", "map", "flag", "object"];
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[

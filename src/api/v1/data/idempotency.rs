@@ -54,7 +54,6 @@ pub(super) fn request_idempotency(
             key: key.clone(),
         },
         fingerprint: Fingerprint::from_parts(&parts),
-        pin_to: None,
     })
 }
 

@@ -4,7 +4,6 @@
 //! be read and fixed even if this version of Atoll does not support its default level.
 
 use std::num::NonZeroU32;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -31,7 +30,6 @@ use crate::model::change::ConflictPolicy;
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
-use crate::model::merge::MergeHandler;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
 use crate::model::policy::{AccessRequest, Permission};
 use crate::model::rate_limit::RateLimit;
@@ -220,8 +218,13 @@ struct NamespaceSettingsChange {
 
 impl NamespaceSettings {
     fn new(configuration: NamespaceConfiguration, usage: Option<Usage>) -> Self {
+        let conflict_policy = match configuration.conflict_policy {
+            ConflictPolicy::Lww => "lww",
+            ConflictPolicy::Siblings => "siblings",
+            ConflictPolicy::Custom => "custom",
+        };
         Self {
-            conflict_policy: namespace::format_policy(&configuration),
+            conflict_policy: conflict_policy.to_owned(),
             search_index: configuration.search_index(),
             home_region: configuration.home_region.map(|region| region.to_string()),
             mode: configuration
@@ -240,10 +243,9 @@ impl TryFrom<NamespaceSettingsChange> for NamespaceChange {
 
     fn try_from(change: NamespaceSettingsChange) -> Result<Self, Problem> {
         let defaults = NamespaceConfiguration::default();
-        let policy = change
+        let conflict_policy = change
             .conflict_policy
-            .map(|name| parse_conflict_policy(name.as_deref().unwrap_or("lww")));
-        let (conflict_policy, merge_handler) = policy.transpose()?.unzip();
+            .map(|name| name.map_or(Ok(defaults.conflict_policy), |name| parse_conflict_policy(&name)));
         let home_region = change
             .home_region
             .map(|name| name.map(|name| name.parse::<RegionId>()).transpose())
@@ -273,8 +275,7 @@ impl TryFrom<NamespaceSettingsChange> for NamespaceChange {
         let burst = change.burst.map_or(0, NonZeroU32::get);
         let limit = |rate: Option<NonZeroU32>| RateLimit::new(rate?.get(), burst);
         Ok(Self {
-            conflict_policy,
-            merge_handler: merge_handler.flatten(),
+            conflict_policy: conflict_policy.transpose()?,
             claims_global_name: false,
             is_drop: false,
             home_region,
@@ -473,10 +474,17 @@ fn parse_headers(api: &DataApi, http: &HttpRequest<'_>) -> Result<DataHeaders, P
     Ok(data_headers)
 }
 
-fn parse_conflict_policy(name: &str) -> Result<(ConflictPolicy, Option<Arc<MergeHandler>>), Problem> {
-    namespace::parse_policy(name).ok_or_else(|| {
-        Problem::invalid(format!(
-            "in the body, conflict_policy is {name:?}: use lww, siblings, or custom: and a name from `atoll handler list`"
-        ))
-    })
+fn parse_conflict_policy(name: &str) -> Result<ConflictPolicy, Problem> {
+    match name {
+        "lww" => Ok(ConflictPolicy::Lww),
+        "siblings" => Ok(ConflictPolicy::Siblings),
+        _ => Err(Problem::invalid(match name.strip_prefix("custom:") {
+            Some(handler) => format!(
+                "in the body, conflict_policy: no handler named {handler:?} is registered; use lww or siblings"
+            ),
+            None => format!(
+                "in the body, conflict_policy is {name:?}: use lww, siblings, or custom: and the name of a registered handler"
+            ),
+        })),
+    }
 }

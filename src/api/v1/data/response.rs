@@ -18,7 +18,6 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::state::DataApi;
 use crate::api::v1::data::batch::{self, OperationEffect};
-use crate::api::v1::data::merging::Merged;
 use crate::api::v1::data::preconditions::{self, ReadConditions};
 use crate::api::v1::data::siblings;
 use crate::api::v1::data::write_only::WriteOnly;
@@ -45,7 +44,6 @@ pub(super) fn render(
     request: &Request,
     conditions: &ReadConditions,
     write_only: Option<WriteOnly>,
-    merged: Option<&Merged>,
     mut response: coordinator::response::Response,
 ) -> Response<Body> {
     if let Some(write_only) = write_only {
@@ -66,7 +64,6 @@ pub(super) fn render(
                 request,
                 conditions,
                 policy: output.policy,
-                merged,
             };
             let rendered = render_result(http, &read, write_only, output.value);
             let problem = |problem| preconditions::with_weak_tag_hint(problem, http.headers).into_response();
@@ -203,15 +200,12 @@ pub(crate) struct ReadContext<'a> {
     conditions: &'a ReadConditions,
     /// The namespace's conflict policy.
     pub(crate) policy: ConflictPolicy,
-    /// The outcome of the merge handler, if it ran.
-    pub(super) merged: Option<&'a Merged>,
 }
 
 impl ReadContext<'_> {
     /// Returns the current time, used to hide expired values.
     pub(crate) fn now(&self) -> WallTime {
-        self.merged
-            .map_or_else(|| self.api.clock.now(), |merged| merged.now)
+        self.api.clock.now()
     }
 
     /// Adds a row's entity tag and version to its response, or returns 304 if `If-None-Match`

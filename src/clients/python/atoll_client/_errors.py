@@ -43,8 +43,8 @@ class Rejected(AtollError):
         self.retry_after = float(retry_after) if retry_after.isdecimal() else 0.0
         # An exceeded quota has status 507, but is a definite rejection.
         is_failure = status >= 500 and self.code != "quota_exceeded"
-        self.is_temporary = status == 429 or is_failure or self.code == "wrong_region"
-        reports_outcome = self.code in ("overloaded", "unavailable", "rights_unavailable", "timeout")
+        self.is_temporary = status == 429 or is_failure
+        reports_outcome = self.code in ("overloaded", "unavailable", "timeout")
         self.may_have_run = bool(self.problem.get("committed_locally")) or (is_failure and not reports_outcome)
 
     def __str__(self) -> str:
@@ -53,21 +53,6 @@ class Rejected(AtollError):
 
 class PreconditionFailed(Rejected):
     """An `if_match` or `if_absent` condition does not hold."""
-
-
-class MergeFailed(AtollError):
-    """The namespace's merge handler failed. The versions remain available from `get_siblings`.
-
-    Attributes:
-        reason: A stable code, such as `out_of_fuel`.
-    """
-
-    def __init__(self, reason: str, detail: str) -> None:
-        super().__init__(reason, detail)
-        self.reason = reason
-
-    def __str__(self) -> str:
-        return str(self.args[1])
 
 
 class OutcomeUnknown(AtollError):

@@ -18,8 +18,6 @@ PROBE_TIMEOUT = 2.0
 # Latency advantage that another region needs before the client moves there. Prevents flapping,
 # which would make the client's preconditions race with replication.
 SWITCH_MARGIN = 0.02
-# Minimum age in seconds of a connection pool that is replaced after a failure. Limits handshakes.
-RECONNECT_INTERVAL = 1.0
 
 
 class Endpoint:
@@ -32,18 +30,11 @@ class Endpoint:
         self.is_healthy = self.is_probed = False
         # Lowest observed duration of a probe.
         self.latency = PROBE_TIMEOUT
-        # A new value replaces the connection pool, because established connections ignore DNS changes.
-        self.reconnected_at = -math.inf
-
-    def set_region(self, region: str) -> None:
-        """Records the region to which the endpoint currently leads."""
-        if region != self.region:
-            self.reconnected_at, self.region, self.latency = time.monotonic(), region, PROBE_TIMEOUT
 
     def probe(self, tls: ssl.SSLContext) -> None:
         try:
             response = httpx.get(f"{self.url}/health/region", verify=tls, timeout=PROBE_TIMEOUT)
-            self.set_region(response.headers.get("atoll-region", self.region))
+            self.region = response.headers.get("atoll-region", self.region)
             self.latency = min(self.latency, response.elapsed.total_seconds())
             self.is_healthy = response.is_success
         except httpx.HTTPError:
@@ -52,12 +43,9 @@ class Endpoint:
             self.is_probed = True
 
     def report(self, error: AtollError) -> None:
-        """Avoids an unresponsive endpoint until it passes a probe, and resolves a failing name again."""
-        code = error.code if isinstance(error, Rejected) else ""
-        if not code:
+        """Avoids an endpoint that did not respond until it passes a probe."""
+        if not (isinstance(error, Rejected) and error.code):
             self.is_healthy = False
-        if code in ("", "unavailable") and time.monotonic() - self.reconnected_at >= RECONNECT_INTERVAL:
-            self.reconnected_at = time.monotonic()
 
 
 class Router:
@@ -94,7 +82,7 @@ class Router:
             endpoint for endpoint in self.endpoints if required in (None, endpoint.region, endpoint.url)
         ]
         if not candidates:
-            raise Unreachable(f"cannot reach {required}: no endpoint currently leads to this region")
+            raise Unreachable(f"cannot reach {required}: no endpoint has reported this region")
         best = min(candidates, key=rank)
         if not required and not failures:
             self.current_region = best.region

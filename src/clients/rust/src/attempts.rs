@@ -1,8 +1,7 @@
 //! Retries and failover for one call.
 //!
-//! Invariant: once a write that is not repeatable may have run in a region, it runs in no other
-//! region, because idempotency keys are local to a region. An endpoint can lead to another region at
-//! any time, so nodes enforce the invariant through `Atoll-Expect-Region`.
+//! Invariant: once a write that is not repeatable may have run in a region, it is sent to no other
+//! region, because idempotency keys are local to a region.
 
 use hyper::header::AUTHORIZATION;
 use tokio::time::{Instant, sleep};
@@ -10,11 +9,6 @@ use tokio::time::{Instant, sleep};
 use crate::node::{Request, backoff};
 use crate::session::Scope;
 use crate::{Client, ClientError, Consistency};
-
-/// Number of region changes that a call follows without backing off.
-const REDIRECTS_MAX: u32 = 2;
-/// Limits the backoff to 1.6 s, so that a call resumes soon after a DNS failover.
-const BACKOFF_STEPS_MAX: u32 = 5;
 
 /// The properties of a write that determine how it is retried.
 #[derive(Debug, Clone, Copy)]
@@ -30,7 +24,6 @@ pub(crate) struct Attempts<'a> {
     started: Instant,
     /// Number of failed attempts per endpoint.
     failures: Vec<u32>,
-    redirects: u32,
     /// The first region in which the write may have run.
     uncertain_region: Option<String>,
     /// The endpoint of the current attempt.
@@ -47,8 +40,7 @@ impl<'a> Attempts<'a> {
             client,
             write,
             started: Instant::now(),
-            failures: vec![0; client.router.urls.len()],
-            redirects: 0,
+            failures: vec![0; client.router.nodes.len()],
             uncertain_region: None,
             index: 0,
             region: String::new(),
@@ -75,15 +67,10 @@ impl<'a> Attempts<'a> {
         (self.index, self.region) = chosen.ok_or_else(|| {
             self.give_up(ClientError::Unreachable {
                 endpoint: required.unwrap_or_default().to_owned(),
-                reason: "no endpoint currently leads to this region".to_owned(),
+                reason: "no endpoint has reported this region".to_owned(),
             })
         })?;
         Ok(())
-    }
-
-    /// Returns the region of the current attempt, or `None` if the endpoint has not reported it.
-    fn known_region(&self) -> Option<&str> {
-        (self.region != self.client.router.urls[self.index]).then_some(self.region.as_str())
     }
 
     /// Returns `request` with the headers for the current attempt.
@@ -94,10 +81,6 @@ impl<'a> Attempts<'a> {
             request
                 .headers
                 .insert(AUTHORIZATION, authorization.map_err(|error| self.give_up(error))?);
-        }
-        if !matches!(scope, Scope::None) || self.client.region.is_some() {
-            // Every region rejects `?`, and reports its name in the response.
-            request.set_header("atoll-expect-region", self.known_region().or(Some("?")))?;
         }
         if !matches!(scope, Scope::None) {
             let session = self.client.session.lock().header(scope, &self.region);
@@ -113,19 +96,10 @@ impl<'a> Attempts<'a> {
     pub(crate) async fn retry(&mut self, error: ClientError) -> Result<(), ClientError> {
         self.client.router.report(self.index, &error);
         let is_internal = matches!(&error, ClientError::Rejected { problem, .. } if problem.is_internal());
-        let has_moved = error.code() == Some("wrong_region");
-        if has_moved && self.redirects < REDIRECTS_MAX {
-            self.redirects += 1;
-            return self.choose().await;
-        }
-        if (error.may_have_run() || is_internal) && self.known_region().is_some() {
+        if error.may_have_run() || is_internal {
             self.uncertain_region.get_or_insert_with(|| self.region.clone());
         }
-        if !(error.is_temporary()
-            || is_internal
-            || has_moved
-            || matches!(error, ClientError::Untrusted { .. }))
-        {
+        if !(error.is_temporary() || is_internal || matches!(error, ClientError::Untrusted { .. })) {
             return Err(self.give_up(error));
         }
         // A rate limit is no reason to change regions.
@@ -135,11 +109,7 @@ impl<'a> Attempts<'a> {
         }
         let delay = match self.failures[self.index] {
             0 if !error.is_rate_limited() => std::time::Duration::ZERO,
-            failures => backoff::delay(
-                failures.min(BACKOFF_STEPS_MAX),
-                error.retry_after(),
-                backoff::jitter(),
-            ),
+            failures => backoff::delay(failures, error.retry_after(), backoff::jitter()),
         };
         if self.started.elapsed() + delay >= self.client.config.timeout {
             return Err(self.give_up(error));
@@ -150,10 +120,8 @@ impl<'a> Attempts<'a> {
 
     fn give_up(&self, error: ClientError) -> ClientError {
         match (self.write, &self.uncertain_region) {
-            // The region stores these rejections as the outcome of the idempotency key.
-            (Some(write), Some(region))
-                if !matches!(error.code(), Some("precondition_failed" | "sold_out")) =>
-            {
+            // The region stores a failed precondition as the outcome of the idempotency key.
+            (Some(write), Some(region)) if error.code() != Some("precondition_failed") => {
                 ClientError::OutcomeUnknown {
                     region: region.clone(),
                     idempotency_key: write.key.to_owned(),

@@ -21,7 +21,7 @@ pub struct Client {
 
 impl Client {
     /// Creates a client that connects on first use. Each endpoint is the URL of a node, or of a
-    /// load balancer. A global name that moves between regions is also allowed.
+    /// load balancer for a single region.
     ///
     /// # Errors
     /// Fails if there is no endpoint, a URL is invalid, or the CA certificates cannot be read.
@@ -85,16 +85,11 @@ impl Client {
     ) -> Result<T, ClientError> {
         let mut attempts = Attempts::start(self, write).await?;
         loop {
-            let node = self.router.node(attempts.index);
+            let node = &self.router.nodes[attempts.index];
             let response = node
                 .exchange(attempts.prepare(&request, scope).await?, operation)
                 .await;
             let finish = |response: BufferedResponse| {
-                if response.status == hyper::StatusCode::MISDIRECTED_REQUEST
-                    && let Some(region) = response.header("atoll-region")
-                {
-                    self.router.set_region(attempts.index, region);
-                }
                 // 404 and 412 responses also have a token.
                 if let Some((region, token)) = response
                     .header("atoll-region")

@@ -19,34 +19,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Latency advantage that another region needs before the client moves there. Prevents flapping,
 /// which would make the client's preconditions race with replication.
 const SWITCH_MARGIN: Duration = Duration::from_millis(20);
-/// Minimum age of a connection pool that is replaced after a failure. Limits the rate of handshakes.
-const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 struct Endpoint {
-    node: Arc<NodeClient>,
-    reconnected_at: Instant,
     /// The region, or the URL until the endpoint has reported its region.
     region: String,
     is_healthy: bool,
     /// Lowest observed round-trip time.
     latency: Duration,
-}
-
-impl Endpoint {
-    /// Replaces the connection pool, because established connections ignore DNS changes. In-flight
-    /// requests complete on the old pool.
-    fn reconnect(&mut self) {
-        self.node = Arc::new(self.node.reconnected());
-        self.reconnected_at = Instant::now();
-    }
-
-    fn set_region(&mut self, region: String) {
-        if region != self.region {
-            (self.region, self.latency) = (region, PROBE_TIMEOUT);
-            self.reconnect();
-        }
-    }
 }
 
 #[derive(Debug)]
@@ -58,7 +38,7 @@ struct State {
 
 #[derive(Debug)]
 pub(crate) struct Router {
-    pub(crate) urls: Vec<String>,
+    pub(crate) nodes: Vec<NodeClient>,
     state: Mutex<State>,
     first_probe: OnceCell<()>,
 }
@@ -73,11 +53,8 @@ impl Router {
         if nodes.is_empty() {
             return Err(ClientError::Setup("at least one endpoint is required".to_owned()));
         }
-        let urls = nodes.iter().map(|node| node.endpoint.clone()).collect();
-        let endpoints = nodes.into_iter().map(|node| Endpoint {
+        let endpoints = nodes.iter().map(|node| Endpoint {
             region: node.endpoint.clone(),
-            node: Arc::new(node),
-            reconnected_at: Instant::now(),
             is_healthy: false,
             latency: PROBE_TIMEOUT,
         });
@@ -87,19 +64,10 @@ impl Router {
             probed_at: Instant::now(),
         });
         Ok(Self {
-            urls,
+            nodes,
             state,
             first_probe: OnceCell::new(),
         })
-    }
-
-    pub(crate) fn node(&self, index: usize) -> Arc<NodeClient> {
-        Arc::clone(&self.state.lock().endpoints[index].node)
-    }
-
-    /// Records the region to which an endpoint currently leads.
-    pub(crate) fn set_region(&self, index: usize, region: String) {
-        self.state.lock().endpoints[index].set_region(region);
     }
 
     /// Waits for the first probe, and starts another probe in the background if one is due.
@@ -114,21 +82,19 @@ impl Router {
     }
 
     async fn probe(&self) {
-        join_all((0..self.urls.len()).map(|index| self.probe_endpoint(index))).await;
+        join_all((0..self.nodes.len()).map(|index| self.probe_endpoint(index))).await;
     }
 
     async fn probe_endpoint(&self, index: usize) {
         let request = Request::get(RequestPath::new("/health/region")).with_timeout(PROBE_TIMEOUT);
-        // A new connection detects that a global name has moved to another region.
-        let node = self.node(index).reconnected();
         let started = Instant::now();
-        let response = node.exchange(request, &String::new).await.ok();
+        let response = self.nodes[index].exchange(request, &String::new).await.ok();
         let endpoint = &mut self.state.lock().endpoints[index];
         endpoint.is_healthy = response
             .as_ref()
             .is_some_and(|response| response.status.is_success());
         if let Some(region) = response.and_then(|response| response.header("atoll-region")) {
-            endpoint.set_region(region);
+            endpoint.region = region;
             endpoint.latency = endpoint.latency.min(started.elapsed());
         }
     }
@@ -142,7 +108,7 @@ impl Router {
     ) -> Option<(usize, String)> {
         let mut state = self.state.lock();
         let candidates = state.endpoints.iter().enumerate().filter(|(index, endpoint)| {
-            required.is_none_or(|name| name == endpoint.region || name == self.urls[*index])
+            required.is_none_or(|name| name == endpoint.region || name == self.nodes[*index].endpoint)
         });
         let (index, best) = candidates.min_by_key(|(index, endpoint)| {
             let margin = SWITCH_MARGIN * u32::from(endpoint.region != state.current_region);
@@ -160,14 +126,10 @@ impl Router {
         Some((index, region))
     }
 
-    /// Avoids an endpoint that did not respond until it passes a probe, and resolves the name of a
-    /// failing endpoint again.
+    /// Avoids an endpoint that did not respond until it passes a probe.
     pub(crate) fn report(&self, index: usize, error: &ClientError) {
-        let code = error.code().unwrap_or_default();
-        let endpoint = &mut self.state.lock().endpoints[index];
-        endpoint.is_healthy &= !code.is_empty();
-        if matches!(code, "" | "unavailable") && endpoint.reconnected_at.elapsed() >= RECONNECT_INTERVAL {
-            endpoint.reconnect();
+        if error.code().is_none_or(str::is_empty) {
+            self.state.lock().endpoints[index].is_healthy = false;
         }
     }
 }

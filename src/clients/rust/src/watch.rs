@@ -146,7 +146,7 @@ impl Watch {
         let Some(line) = self.lines.pop_front() else {
             return Ok(None);
         };
-        let node = self.namespace.client.router.node(index);
+        let node = &self.namespace.client.router.nodes[index];
         node.parse(line.as_bytes(), &operation)
             .map_err(|error| match serde_json::from_str(&line) {
                 Ok(Failure { status }) => rejection(status, line.as_bytes()),
@@ -176,9 +176,7 @@ impl Watch {
         let (request, mut attempts) = (Request::get(path), Attempts::start(client, None).await?);
         loop {
             let request = attempts.prepare(&request, &Scope::None).await?;
-            match client
-                .router
-                .node(attempts.index)
+            match client.router.nodes[attempts.index]
                 .stream(request, stall_timeout)
                 .await
             {

@@ -70,6 +70,17 @@ services:
       - "127.0.0.1:${ATOLL_CLIENTS_AP_SOUTH_PORT:-8113}:8113"
       - "127.0.0.1:${ATOLL_STATS_PORT:-8404}:8404"
 
+  # Name server for atoll.internal. Returns the load balancer of the nearest healthy region. Nodes
+  # read its status over the `world` network.
+  dns:
+    extends: {file: deploy/compose/node.yml, service: node}
+    command: dns serve --config /etc/atoll/one-node.toml --status-listen 0.0.0.0:8053
+    mem_limit: 256m
+    environment: {ATOLL_ENDPOINT: "http://127.0.0.1:8053"}
+    networks: [edge, world]
+    secrets: [ca.pem]
+    ports: ["127.0.0.1:${ATOLL_DNS_PORT:-5300}:53/udp", "127.0.0.1:${ATOLL_DNS_PORT:-5300}:53/tcp"]
+
   prometheus:
     image: ${ATOLL_PROMETHEUS_IMAGE:-atoll-prometheus:local}
     command:

@@ -11,7 +11,7 @@ use atoll::model::digest::{Digest, DigestUpdate, RowHasher};
 use atoll::model::hlc::{Hlc, HybridClock, WallTime};
 use atoll::model::ids::{Incarnation, Key, Namespace, PartitionCount, PartitionId, ReplicaId};
 use atoll::model::partition::PartitionState;
-use atoll::model::placement::partition_of;
+use atoll::model::partitioning::partition_of;
 use atoll::model::request::{Operation, Precondition, Transaction, WriteRequest};
 use atoll::model::usage::NamespaceUsage;
 use atoll::model::vector::{Dot, VersionVector};
@@ -62,6 +62,7 @@ fn put(number: u64) -> Transaction {
             },
             expires_at: None,
             notifications: Vec::new(),
+            lock_time: WallTime::default(),
         }],
         idempotency: None,
     }

@@ -50,7 +50,7 @@ use_cluster() {
   done
   for override in ATOLL_PORT ATOLL_US_EAST_PORT ATOLL_EU_WEST_PORT ATOLL_AP_SOUTH_PORT ATOLL_US_EAST_S3_PORT \
     ATOLL_EU_WEST_S3_PORT ATOLL_AP_SOUTH_S3_PORT ATOLL_CLIENTS_US_EAST_PORT ATOLL_CLIENTS_EU_WEST_PORT \
-    ATOLL_CLIENTS_AP_SOUTH_PORT ATOLL_STATS_PORT ATOLL_PROMETHEUS_PORT; do
+    ATOLL_CLIENTS_AP_SOUTH_PORT ATOLL_STATS_PORT ATOLL_DNS_PORT ATOLL_PROMETHEUS_PORT; do
     export "$override=0"
   done
 }
@@ -63,6 +63,9 @@ container() {
   docker ps --all --quiet --filter "label=com.docker.compose.project=$COMPOSE_PROJECT_NAME" \
     --filter "label=com.docker.compose.service=$1" --filter label=com.docker.compose.oneoff=False
 }
+
+# edge_address CONTAINER: prints the container's IP address on the load balancers' network.
+edge_address() { docker inspect -f "{{(index .NetworkSettings.Networks \"${COMPOSE_PROJECT_NAME}_edge\").IPAddress}}" "$1"; }
 
 # url SERVICE PORT: prints the URL of a published port. Client ports use HTTPS and monitoring ports
 # use HTTP.
@@ -155,9 +158,10 @@ is_served_by() { # REGION URL [ARGUMENT...]
   [ "$(serving_region "$@")" = "$region" ]
 }
 
-# as_client COMMAND...: runs an atoll command in a container on the load balancers' network.
+# as_client COMMAND...: runs an atoll command in a container on the load balancers' network. The
+# container uses the DNS resolver at $client_resolver, if that is set.
 as_client() {
-  docker run --rm --interactive --network "${COMPOSE_PROJECT_NAME}_edge" --read-only --env ATOLL_KEY --env ATOLL_CA=/ca.pem \
+  docker run ${client_resolver:+--dns "$client_resolver"} --rm --interactive --network "${COMPOSE_PROJECT_NAME}_edge" --read-only --env ATOLL_KEY --env ATOLL_CA=/ca.pem \
     --volume "$(realpath "$ATOLL_SECRETS")/ca.pem:/ca.pem:ro" "${ATOLL_IMAGE:-atoll:local}" "$@"
 }
 
@@ -206,7 +210,7 @@ log_in() {
 # Prints the container status and recent node logs.
 show_diagnostics() {
   compose ps
-  compose logs --no-color --tail 15 us-east-1 eu-west-1 ap-south-1
+  compose logs --no-color --tail 15 dns us-east-1 eu-west-1 ap-south-1
 }
 
 # Removes the cluster's containers, networks and volumes.

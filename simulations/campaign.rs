@@ -11,12 +11,14 @@ use parking_lot::Mutex;
 
 use crate::departures;
 use crate::evidence::Violation;
+use crate::locks;
 use crate::lost_quorum;
 use crate::mix::Mix;
 use crate::regions;
 use crate::rollback;
 use crate::run::{Report, run};
 use crate::splits;
+use crate::tickets;
 use crate::world::recorder::Events;
 
 /// Number of trailing trace events printed for a failed seed.
@@ -155,6 +157,10 @@ pub enum Campaign {
     Regions,
     /// Regions that are decommissioned or evicted.
     Departures,
+    /// Sales from a bounded counter.
+    Tickets,
+    /// Object Lock under deletes, takeovers and wrong clocks.
+    Locks,
 }
 
 impl Campaign {
@@ -168,6 +174,8 @@ impl Campaign {
             Self::Splits => splits::mix(seed),
             Self::LostQuorums => lost_quorum::mix(seed),
             Self::Regions => regions::mix(seed),
+            Self::Locks => locks::mix(seed),
+            Self::Tickets => tickets::mix(seed),
             Self::Departures => departures::mix(seed),
         }
     }
@@ -181,6 +189,8 @@ impl Campaign {
             Self::Splits => (&splits::REQUIRED, 3 * splits::CYCLE),
             Self::LostQuorums => (&lost_quorum::REQUIRED, lost_quorum::SEEDS_THAT_REACH_ALL),
             Self::Regions => (&regions::REQUIRED, regions::SEEDS_THAT_REACH_ALL),
+            Self::Locks => (&locks::REQUIRED, locks::SEEDS_THAT_REACH_ALL),
+            Self::Tickets => (&tickets::REQUIRED, tickets::SEEDS_THAT_REACH_ALL),
             Self::Departures => (&departures::REQUIRED, departures::SEEDS_THAT_REACH_ALL),
         }
     }
@@ -384,6 +394,8 @@ pub fn show_failure(report: &Report) {
         _ if report.is_split_campaign => " --splits".to_owned(),
         _ if report.is_quorum_lost => " --lost-quorums".to_owned(),
         _ if report.is_region_campaign => " --regions".to_owned(),
+        _ if report.has_locks => " --locks".to_owned(),
+        _ if report.is_sale => " --tickets".to_owned(),
         _ if report.is_departure => " --departures".to_owned(),
         _ if report.is_rollback => " --rollbacks".to_owned(),
         1 => String::new(),

@@ -9,6 +9,7 @@ use strum::IntoEnumIterator as _;
 
 use crate::campaign::{on_all_cores, run_and_trace_failure, show_failure};
 use crate::departures;
+use crate::locks;
 use crate::lost_quorum;
 use crate::mix::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, Mix};
 use crate::regions;
@@ -17,6 +18,7 @@ use crate::run::run;
 use crate::scenarios::{outage_beyond_retention, with_stray_rows};
 use crate::splits::Case;
 use crate::splits::faults::{AimedFault, LeaderFault};
+use crate::tickets;
 use crate::workload::Workload;
 use crate::world::disk::DiskSpeed;
 use crate::world::recorder::Events;
@@ -86,6 +88,12 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
         };
         return mix;
     }
+    if bug == Mutation::ForwardWithoutPin {
+        return crate::secondaries::mix(seed, nodes);
+    }
+    if bug == Mutation::IgnoreFallbackHubs {
+        return crate::hubs::failure_mix(seed, 6);
+    }
     if bug == Mutation::AcceptEvictedWrites {
         // Odd seeds evict a region.
         return departures::mix(2 * seed - 1);
@@ -120,6 +128,10 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
             mix.workload.deletes_percent = 30;
         }
         Mutation::ResumeWithoutRewind | Mutation::FeedIgnoresConflicts => mix.has_feeds = true,
+        Mutation::DecideLocksLocally | Mutation::EndLockByLocalClock => mix = locks::mix(seed),
+        Mutation::SpendForeignRights => mix = tickets::mix(seed),
+        // Every fourth seed has a rollback.
+        Mutation::InheritLostRights => mix = tickets::mix(4 * seed),
         Mutation::SkipRepairVerification => mix = with_stray_rows(seed),
         Mutation::CompareWithoutMask => scrub_during_writes(&mut mix),
         // Force lagging nodes to catch up from snapshots.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use atoll::model::digest::{Digest, DigestSum, DigestUpdate, RowHasher, combined_root};
 use atoll::model::ids::{PartitionCount, PartitionId, RegionId};
-use atoll::model::placement::partition_of;
+use atoll::model::partitioning::partition_of;
 use atoll::model::record::RecordId;
 use atoll::model::rows::LossReason;
 use atoll::model::vector::VersionVector;

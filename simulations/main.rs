@@ -26,7 +26,9 @@ mod finals;
 mod flags;
 mod groups;
 mod health;
+mod hubs;
 mod local_replicas;
+mod locks;
 mod lost_quorum;
 mod members;
 mod mix;
@@ -37,7 +39,9 @@ mod regions;
 mod rollback;
 mod run;
 mod scenarios;
+mod secondaries;
 mod splits;
+mod tickets;
 mod uploads;
 mod workload;
 mod world;
@@ -85,6 +89,15 @@ struct Arguments {
     /// Decommission or evict a region.
     #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "mutations", "scenarios", "scenario", "bug"])]
     departures: bool,
+    /// Sell tickets from a bounded counter.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "mutations", "scenarios", "scenario", "bug"])]
+    tickets: bool,
+    /// Lock and delete object versions.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "mutations", "scenarios", "scenario", "bug"])]
+    locks: bool,
+    /// Print the traffic and lag of mesh and hub topologies with up to 30 regions.
+    #[arg(long, exclusive = true)]
+    topologies: bool,
     /// Run each seed twice to check determinism.
     #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations", "scenarios"])]
     twice: bool,
@@ -128,6 +141,8 @@ fn main() -> ExitCode {
         false if arguments.lost_quorums => Campaign::LostQuorums,
         false if arguments.splits => Campaign::Splits,
         false if arguments.regions => Campaign::Regions,
+        false if arguments.locks => Campaign::Locks,
+        false if arguments.tickets => Campaign::Tickets,
         false if arguments.departures => Campaign::Departures,
         false => Campaign::Faults { nodes },
     };
@@ -140,6 +155,7 @@ fn main() -> ExitCode {
             let mix = bug.map_or_else(|| campaign.mix(seed), |bug| corpus::mix(seed, nodes, bug));
             campaign::replay_seed(&mix, bug, arguments.logs, arguments.trace.as_deref())
         }
+        None if arguments.topologies => hubs::traffic::compare(),
         None if arguments.twice => campaign::check_determinism(arguments.first, campaign, arguments.seeds),
         None if arguments.mutations || bug.is_some() => corpus::check(bug, nodes),
         None if arguments.scenarios => scenarios::run_all(),

@@ -12,8 +12,10 @@ use atoll::model::limits;
 
 use crate::departures::Departure;
 use crate::dice::Dice;
+use crate::hubs;
 use crate::rollback::Rollback;
 use crate::splits::faults::AimedFault;
+use crate::tickets::Sale;
 use crate::workload::Workload;
 use crate::world::disk::DiskSpeed;
 
@@ -114,6 +116,10 @@ pub struct Mix {
     pub regions: u64,
     /// Number of regions, counted from the last, that [`crate::regions`] adds during the run.
     pub joining_regions: u64,
+    /// Number of regions, counted from the first, that are hubs. Zero selects a full mesh.
+    pub hubs: u64,
+    /// Whether the last region is a secondary, and the run is that of [`crate::secondaries`].
+    pub has_secondary: bool,
     /// Nodes per region.
     pub nodes: u64,
     /// Replicas per partition, capped at the number of nodes in the region.
@@ -155,6 +161,10 @@ pub struct Mix {
     pub rollback: Option<Rollback>,
     /// Replaces the usual workload and checkers with those of [`crate::departures`].
     pub departure: Option<Departure>,
+    /// Replaces the usual workload and checkers with those of [`crate::tickets`].
+    pub sale: Option<Sale>,
+    /// Replaces the usual workload and checkers with those of [`crate::locks`].
+    pub has_locks: bool,
     /// Whether [`crate::splits`] generated the run.
     pub is_split_campaign: bool,
     /// Duration of the phase in which clients run and faults are injected.
@@ -183,6 +193,8 @@ impl Mix {
             heartbeat_ms: 200,
             regions,
             joining_regions: 0,
+            hubs: 0,
+            has_secondary: false,
             nodes: 1,
             replicas: DEFAULT_REPLICAS,
             partitions: *dice.pick(&[1, 1, 2, 4, 8]),
@@ -212,6 +224,8 @@ impl Mix {
             isolation: None,
             rollback: None,
             departure: None,
+            sale: None,
+            has_locks: false,
             is_split_campaign: false,
             duration: Duration::from_secs(dice.between(8, 25)),
             settle_time: SETTLE_TIME,
@@ -312,8 +326,16 @@ impl Mix {
             self.scrub_interval.as_millis(),
             Dice::new(self.seed, "purge interval").pick(&[200, 1000, 3000])
         );
-        for (number, (name, nodes)) in REGION_NAMES.iter().zip(nodes).enumerate() {
+        for (number, nodes) in nodes.iter().enumerate() {
+            let name = match self.hubs == 0 && self.regions <= REGION_NAMES.len() as u64 {
+                true => REGION_NAMES[number].to_owned(),
+                false => hubs::region_name(number as u64),
+            };
             let _ = write!(text, "\n[[region]]\nid = \"{name}\"\n");
+            if self.has_secondary && number as u64 + 1 == self.regions {
+                text.push_str(crate::secondaries::OPTIONS);
+            }
+            text.push_str(&hubs::option(self.hubs, number as u64));
             if self.replicas != DEFAULT_REPLICAS {
                 let _ = writeln!(text, "replication_factor = {}", self.replicas);
             }
@@ -322,7 +344,7 @@ impl Mix {
                 let _ = write!(
                     text,
                     "[[region.node]]\nid = \"{}\"\nhttp = \"127.0.0.1:{}\"\nquic = \"127.0.0.1:{}\"\n",
-                    node_name(name, *node),
+                    node_name(&name, *node),
                     8000 + port,
                     9000 + port
                 );

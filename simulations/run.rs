@@ -27,6 +27,7 @@ use crate::finals::gather;
 use crate::flags;
 use crate::groups;
 use crate::health;
+use crate::hubs::HubOutage;
 use crate::members::VoterWatch;
 use crate::mix::Mix;
 use crate::nodes::NodeOperator;
@@ -64,6 +65,8 @@ pub struct Report {
     pub is_rollback: bool,
     pub is_quorum_lost: bool,
     pub is_departure: bool,
+    pub is_sale: bool,
+    pub has_locks: bool,
     pub is_split_campaign: bool,
     pub is_region_campaign: bool,
     pub violations: Vec<Violation>,
@@ -111,8 +114,7 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
         world.boot(site);
     }
     bootstrap(mix, &mut world);
-    if let Some(departure) = mix.departure {
-        let operations = departure.run(mix, &mut world, &mut chaos);
+    if let Some(operations) = run_own_workload(mix, &mut world, &mut chaos) {
         return departure_report(mix, world, operations);
     }
     let mut nodes = NodeOperator::new(mix, &world);
@@ -147,6 +149,8 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
         seed: mix.seed,
         nodes: mix.nodes,
         is_departure: false,
+        is_sale: false,
+        has_locks: false,
         is_rollback: outcome.is_some(),
         is_quorum_lost: mix.rollback.is_some_and(|rollback| rollback.is_quorum_lost),
         is_split_campaign: mix.is_split_campaign,
@@ -161,6 +165,17 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     }
 }
 
+/// Runs the workload of a run that has its own checks, and returns the number of operations.
+fn run_own_workload(mix: &Mix, world: &mut World, chaos: &mut Chaos) -> Option<usize> {
+    match (mix.departure, mix.sale) {
+        (Some(departure), _) => Some(departure.run(mix, world, chaos)),
+        (_, Some(sale)) => Some(sale.run(mix, world, chaos)),
+        _ if mix.has_locks => Some(crate::locks::run(mix, world, chaos)),
+        _ if mix.has_secondary => Some(crate::secondaries::run(mix, world, chaos)),
+        _ => None,
+    }
+}
+
 /// Stops all nodes, and returns the simulated time and the run's record.
 fn shut_down(world: World) -> (Duration, Record) {
     let (simulated, recorder) = (world.now().elapsed(), world.recorder().clone());
@@ -171,7 +186,7 @@ fn shut_down(world: World) -> (Duration, Record) {
     (simulated, recorder.finish())
 }
 
-/// Ends a run of [`crate::departures`], whose checks have already reported to the recorder.
+/// Ends a run with its own workload, whose checks have already reported to the recorder.
 fn departure_report(mix: &Mix, world: World, operations: usize) -> Report {
     let (simulated, record) = shut_down(world);
     Report {
@@ -179,7 +194,9 @@ fn departure_report(mix: &Mix, world: World, operations: usize) -> Report {
         nodes: mix.nodes,
         is_rollback: false,
         is_quorum_lost: false,
-        is_departure: true,
+        is_departure: mix.departure.is_some(),
+        is_sale: mix.sale.is_some(),
+        has_locks: mix.has_locks,
         is_split_campaign: false,
         is_region_campaign: false,
         violations: record.violations,
@@ -215,9 +232,10 @@ fn run_workload(
 }
 
 /// Generates the network paths between all machines.
-fn network_paths(mix: &Mix) -> Paths {
+pub fn network_paths(mix: &Mix) -> Paths {
     let dice = Dice::new(mix.seed, "paths");
-    let sites = sites_of(&mix.machines());
+    let cluster = mix.machines();
+    let sites = sites_of(&cluster);
     let mut paths = Paths::new();
     for from in &sites {
         for to in sites.iter().filter(|to| *to != from) {
@@ -239,6 +257,7 @@ fn network_paths(mix: &Mix) -> Paths {
                 duplicate_permille: mix.duplicate_permille,
                 bytes_per_second: None,
                 is_blocked: false,
+                is_firewalled: !cluster.hubs.are_neighbors(from.region, to.region),
             };
             paths.insert((*from, *to), path);
         }
@@ -361,10 +380,12 @@ fn safety_phase(
     let (gateway, dice) = (world.gateway(), Dice::new(mix.seed, "objects"));
     world.spawn_client(objects::write(gateway, world.regions(), dice, mix.tick, until));
     let mut operator = Operator::new(mix);
+    let mut hub_outage = HubOutage::new(mix, world);
     let (mut voters, mut sampled_at) = (VoterWatch::default(), Moment::default());
     while world.now() < until {
         chaos.act(world);
         operator.act(world);
+        hub_outage.act(world);
         regions.act(world);
         regions.inject_split(world, chaos);
         nodes.act(world);

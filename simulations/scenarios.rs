@@ -11,10 +11,13 @@ use atoll::model::limits;
 use atoll::storage::FailedWrite;
 
 use crate::campaign::{fault_mix, on_all_cores, replay_seed, run_and_trace_failure, show_failure};
+use crate::hubs;
+use crate::locks;
 use crate::mix::{ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, Mix};
 use crate::splits::Case;
 use crate::splits::faults::AimedFault::{LeaderAhead, LeaderBehind, Offline};
 use crate::splits::faults::LeaderFault::{Crash, Isolate};
+use crate::tickets;
 use crate::workload::Workload;
 use crate::world::traps::Effect::{CrashAfter, CrashBefore, DiskFull, Fail};
 use crate::world::traps::WritePoint::{Install, SplitCommit, SplitCopy};
@@ -29,7 +32,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 36] = [
+const SCENARIOS: [Scenario; 46] = [
     Scenario {
         name: "day-long-partition",
         description: "a region is partitioned for 24 hours under load: queues and memory stay bounded, \
@@ -260,6 +263,70 @@ const SCENARIOS: [Scenario; 36] = [
         description: "a node loses power between two partitions of a group's snapshot",
         mix: || Case::at(Install, CrashAfter).mix(0),
         must_reach: &["crash during a multi-partition snapshot"],
+    },
+    Scenario {
+        name: "secondary-takeover",
+        description: "a secondary changes its primary, takes over and hands back: retries apply once",
+        mix: || crate::secondaries::mix(1, 1),
+        must_reach: &crate::secondaries::REQUIRED,
+    },
+    Scenario {
+        name: "secondary-takeover-three-nodes",
+        description: "a three-node secondary loses its only primary: retries on any node apply once",
+        mix: || crate::secondaries::mix(2, 3),
+        must_reach: &crate::secondaries::REQUIRED,
+    },
+    Scenario {
+        name: "secondary-takeover-with-crashes",
+        description: "nodes crash around a takeover, and pinned idempotency keys survive",
+        mix: || crate::secondaries::mix(3, 1),
+        must_reach: &crate::secondaries::REQUIRED,
+    },
+    Scenario {
+        name: "hub-failure",
+        description: "twelve regions replicate through three hubs, and one hub crashes under load",
+        mix: || hubs::failure_mix(1, 12),
+        must_reach: &[hubs::FAILED_OVER],
+    },
+    Scenario {
+        name: "hubs-with-faults",
+        description: "hubs, spokes and their links fail at random",
+        mix: || hubs::fault_mix(6, 1),
+        must_reach: &["link cut in both directions"],
+    },
+    Scenario {
+        name: "hubs-with-faults-three-nodes",
+        description: "three-node hubs and spokes change leaders while commits are relayed",
+        mix: || hubs::fault_mix(4, 3),
+        must_reach: &["partition leader elected"],
+    },
+    Scenario {
+        name: "object-lock",
+        description: "locked versions survive deletes, partitions, forced takeovers and a wrong clock",
+        mix: || locks::mix(1),
+        must_reach: &locks::REQUIRED,
+    },
+    Scenario {
+        name: "ticket-sale",
+        description: "three regions sell exactly 1,000 tickets through partitions and crashes",
+        mix: || tickets::mix(1),
+        must_reach: &[tickets::SOLD_OUT],
+    },
+    Scenario {
+        name: "ticket-sale-with-rollback",
+        description: "a rollback loses sales, and the region's rights stay frozen until they are reclaimed",
+        mix: || tickets::mix(4),
+        must_reach: &[tickets::SOLD_OUT, tickets::RECLAIMED],
+    },
+    Scenario {
+        name: "ticket-sale-during-a-resync",
+        description: "ticket seed 20: a restored region needs rights while it joins the rows that reveal the rollback",
+        mix: || tickets::mix(20),
+        must_reach: &[
+            tickets::SOLD_OUT,
+            tickets::RECLAIMED,
+            "rows of another region joined",
+        ],
     },
     Scenario {
         name: "three-to-nine-nodes",

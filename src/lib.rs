@@ -6,6 +6,7 @@
 //! ```text
 //! lab
 //! cli
+//! dns
 //! node
 //! api
 //! backup sinks
@@ -16,7 +17,7 @@
 //! replication region
 //! partition peers
 //! raft health catalog
-//! admission topology auth
+//! admission topology auth merge
 //! storage transport
 //! supervision
 //! telemetry
@@ -53,6 +54,8 @@ pub mod cli;
 #[cfg(feature = "node")]
 pub mod coordinator;
 #[cfg(feature = "node")]
+mod dns;
+#[cfg(feature = "node")]
 pub mod erasure;
 #[cfg(feature = "node")]
 pub mod feeds;
@@ -65,6 +68,8 @@ pub mod health;
 pub mod lab;
 #[cfg(feature = "node")]
 pub mod maintenance;
+#[cfg(feature = "node")]
+pub mod merge;
 #[cfg(feature = "node")]
 pub mod node;
 #[cfg(feature = "node")]

@@ -62,6 +62,9 @@ services:
   balancer-ap-south:
     environment: {NODES: "3"}
 
+  dns:
+    command: dns serve --config /etc/atoll/three-nodes.toml --status-listen 0.0.0.0:8053
+
   prometheus:
     volumes: ["./deploy/prometheus/nodes/three-nodes.yml:/etc/atoll-nodes.yml:ro"]
 

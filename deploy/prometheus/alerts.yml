@@ -16,7 +16,7 @@ groups:
           runbook_url: docs/operations/alerts.md#atollnodedown
 
       - alert: AtollRegionUnhealthy
-        expr: max by (region, node) (atoll_region_state{state="unhealthy"}) == 1
+        expr: max by (region, node, placement) (atoll_region_state{state="unhealthy"}) == 1
         for: 10s
         labels: {severity: page}
         annotations:
@@ -24,7 +24,7 @@ groups:
           runbook_url: docs/operations/alerts.md#atollregionunhealthy
 
       - alert: AtollRegionNotHealthy
-        expr: max by (region, node) (atoll_region_state{state!="healthy"}) == 1
+        expr: max by (region, node, placement) (atoll_region_state{state!="healthy"}) == 1
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -37,6 +37,30 @@ groups:
         annotations:
           summary: "{{ $labels.region }} changed health state {{ $value | humanize }} times in ten minutes"
           runbook_url: docs/operations/alerts.md#atollregionflapping
+
+      - alert: AtollSecondaryTakeover
+        expr: max by (region, placement) (atoll_secondary_takeover) == 1
+        for: 30s
+        labels: {severity: page}
+        annotations:
+          summary: "The secondary {{ $labels.region }} has taken over writes from its primaries"
+          runbook_url: docs/operations/alerts.md#atollsecondarytakeover
+
+      - alert: AtollPlacementDown
+        expr: atoll_placement_up == 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Placement {{ $labels.placement }} is not running on {{ $labels.node }}"
+          runbook_url: docs/operations/alerts.md#atollplacementdown
+
+      - alert: AtollRootKeyFailing
+        expr: atoll_encryption_root_key_failing == 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.node }} cannot use its root key and might not restart"
+          runbook_url: docs/operations/alerts.md#atollrootkeyfailing
 
       - alert: AtollLinkDown
         expr: atoll_link_up == 0
@@ -181,7 +205,7 @@ groups:
           runbook_url: docs/operations/alerts.md#atollquotanearlyused
 
       - alert: AtollPurgeBlocked
-        expr: max by (region, peer) (atoll_purge_blocked) > 0
+        expr: max by (region, peer, placement) (atoll_purge_blocked) > 0
         for: 1h
         labels: {severity: ticket}
         annotations:
@@ -387,3 +411,19 @@ groups:
         annotations:
           summary: "The global load balancer is routing {{ $labels.server }} clients to other regions"
           runbook_url: docs/operations/alerts.md#atollregionoutofrotation
+
+      - alert: AtollNameServerDown
+        expr: up{job="dns"} == 0
+        for: 30s
+        labels: {severity: page}
+        annotations:
+          summary: "Name server {{ $labels.instance }} is down"
+          runbook_url: docs/operations/alerts.md#atollnameserverdown
+
+      - alert: AtollDnsProbesFailing
+        expr: atoll_dns_healthy_addresses == 0 and atoll_dns_drained == 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.region }} fails the probes of name server {{ $labels.instance }}"
+          runbook_url: docs/operations/alerts.md#atolldnsprobesfailing

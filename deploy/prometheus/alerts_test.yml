@@ -403,3 +403,50 @@ tests:
             exp_annotations:
               summary: Sink events has dead letters
               runbook_url: docs/operations/alerts.md#atollsinkdeadletters
+
+  - name: DNS probes fail in a region that is not drained
+    interval: 1m
+    input_series:
+      - {series: 'atoll_dns_healthy_addresses{instance="ns1", region="us-east"}', values: "0x9"}
+      - {series: 'atoll_dns_drained{instance="ns1", region="us-east"}', values: "1x4 0x4"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: AtollDnsProbesFailing, exp_alerts: []}
+      - eval_time: 8m
+        alertname: AtollDnsProbesFailing
+        exp_alerts:
+          - exp_labels: {severity: page, instance: ns1, region: us-east}
+            exp_annotations:
+              summary: us-east fails the probes of name server ns1
+              runbook_url: docs/operations/alerts.md#atolldnsprobesfailing
+
+  - name: a secondary takes over and hands back, and a placement stops
+    interval: 1m
+    input_series:
+      - {series: 'atoll_secondary_takeover{region="ap", node="ap-1"}', values: "1x4 0x4"}
+      - {series: 'atoll_placement_up{node="ap-1", placement="asia"}', values: "1x4 0x4"}
+      - {series: 'atoll_encryption_root_key_failing{node="ap-1"}', values: "1x12"}
+    alert_rule_test:
+      - {eval_time: 8m, alertname: AtollRootKeyFailing, exp_alerts: []}
+      - eval_time: 11m
+        alertname: AtollRootKeyFailing
+        exp_alerts:
+          - exp_labels: {severity: ticket, node: ap-1}
+            exp_annotations:
+              summary: ap-1 cannot use its root key and might not restart
+              runbook_url: docs/operations/alerts.md#atollrootkeyfailing
+      - eval_time: 3m
+        alertname: AtollSecondaryTakeover
+        exp_alerts:
+          - exp_labels: {severity: page, region: ap}
+            exp_annotations:
+              summary: The secondary ap has taken over writes from its primaries
+              runbook_url: docs/operations/alerts.md#atollsecondarytakeover
+      - {eval_time: 8m, alertname: AtollSecondaryTakeover, exp_alerts: []}
+      - {eval_time: 3m, alertname: AtollPlacementDown, exp_alerts: []}
+      - eval_time: 8m
+        alertname: AtollPlacementDown
+        exp_alerts:
+          - exp_labels: {severity: page, node: ap-1, placement: asia}
+            exp_annotations:
+              summary: Placement asia is not running on ap-1
+              runbook_url: docs/operations/alerts.md#atollplacementdown

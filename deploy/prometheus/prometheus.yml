@@ -19,6 +19,10 @@ scrape_configs:
     static_configs:
       - targets: [balancer:8404, balancer-us-east:8404, balancer-eu-west:8404, balancer-ap-south:8404]
 
+  - job_name: dns
+    static_configs:
+      - targets: [dns:8053]
+
   - job_name: prometheus
     static_configs:
       - targets: [127.0.0.1:9090]

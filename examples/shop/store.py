@@ -1,4 +1,4 @@
-"""The shop's data model. Every operation completes within one region."""
+"""The shop's data model. Each storefront connects only to its own region."""
 
 import secrets
 import time
@@ -7,10 +7,14 @@ from contextlib import suppress
 from pathlib import Path
 
 import boto3
-from atoll_client import Client, PreconditionFailed, Write
+from atoll_client import Client, PreconditionFailed, Rejected, Write
 
 NAMESPACE, BUCKET = "island-shop", "island-shop-images"
 INITIAL_STOCK = 20
+STOCK_ERRORS = {
+    "sold_out": "There is not enough stock for this order.",
+    "rights_unavailable": "The remaining stock is in a region that is unreachable. Try again later.",
+}
 PRODUCTS = {
     "coconut": {"name": "Fresh coconut", "cents": 450},
     "parasol": {"name": "Beach parasol", "cents": 2900},
@@ -23,7 +27,7 @@ class Store:
 
     def __init__(self, endpoint, s3_endpoint):
         self.endpoint = endpoint
-        self.client = Client(endpoint)
+        self.client = Client(endpoint, timeout=8)
         self.records = self.client.namespace(NAMESPACE)
         self.s3 = boto3.client(
             "s3",
@@ -43,7 +47,7 @@ class Store:
             image = Path(__file__).with_name("images") / f"{sku}.svg"
             self.s3.put_object(Bucket=BUCKET, Key=sku, Body=image.read_bytes(), ContentType="image/svg+xml")
             with suppress(PreconditionFailed):
-                self.records.write(Write.increment(f"stock:{sku}", INITIAL_STOCK).if_absent())
+                self.records.write(Write.create_bounded(stock_key(sku), INITIAL_STOCK).if_absent())
         self.records.write(Write.set_fields("products", PRODUCTS))
 
     def image(self, sku):
@@ -52,7 +56,8 @@ class Store:
     def view(self, shopper):
         products = dict(self.records.fields("products"))
         for sku, product in products.items():
-            product["stock"] = self.records.counter(f"stock:{sku}").value
+            stock = self.records.bounded_counter(stock_key(sku))
+            product["stock"] = 0 if stock is None else stock.value
         return {
             "products": products,
             "cart": dict(self.records.fields(cart_key(shopper))),
@@ -69,27 +74,36 @@ class Store:
         self.records.write(Write.remove_fields(cart_key(shopper), [item]))
 
     def checkout(self, shopper, order_id, region):
-        """Turns the cart into an order. Repeating the call with the same ID completes that order."""
-        if cart := dict(self.records.fields(cart_key(shopper))):
-            order = {"items": Counter(cart.values()), "region": region, "time": time.time()}
-            place = Write.set_fields(orders_key(shopper), {order_id: order}).if_absent()
+        """Turns the cart into an order. Repeating the call with the same ID has no effect."""
+        cart = dict(self.records.fields(cart_key(shopper)))
+        if not cart:
+            if self.records.field(orders_key(shopper), order_id) is None:
+                raise ValueError("The cart is empty.")
+            return
+        items = Counter(cart.values())
+        order = {"items": items, "region": region, "time": time.time()}
+        writes = [
+            Write.set_fields(orders_key(shopper), {order_id: order}).if_absent(),
+            Write.remove_fields(cart_key(shopper), cart),
+            *(Write.add_bounded(stock_key(sku), -count) for sku, count in items.items()),
+        ]
+        try:
             with suppress(PreconditionFailed):
-                self.records.batch([place, Write.remove_fields(cart_key(shopper), cart)])
-        order = self.records.field(orders_key(shopper), order_id)
-        if order is None:
-            raise ValueError("The cart is empty.")
-        # Idempotency keys are local to a region, so only the order's region adjusts the stock.
-        if order.value["region"] == region:
-            for sku, count in order.value["items"].items():
-                self.records.write(
-                    Write.increment(f"stock:{sku}", -count), idempotency_key=f"{shopper}:{order_id}"
-                )
+                self.records.batch(writes)
+        except Rejected as error:
+            if error.code in STOCK_ERRORS:
+                raise ValueError(STOCK_ERRORS[error.code]) from error
+            raise
 
 
-# The shopper is the hash tag of both keys, which allows one batch to change both.
+# These keys share a hash tag, which allows one batch to change all of them.
+def stock_key(sku):
+    return f"{{shop}}:stock:{sku}"
+
+
 def cart_key(shopper):
-    return f"{{{shopper}}}:cart"
+    return f"{{shop}}:cart:{shopper}"
 
 
 def orders_key(shopper):
-    return f"{{{shopper}}}:orders"
+    return f"{{shop}}:orders:{shopper}"

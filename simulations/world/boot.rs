@@ -266,6 +266,8 @@ impl Boot {
         let committer: Arc<dyn Committer> = Arc::<SimCommitter>::clone(committer);
         let fence = Fence::new(committer);
         let ports = NodePorts {
+            placements: None,
+            parent: None,
             supervisor: Arc::clone(supervisor),
             clock: Arc::new(self.clock()),
             entropy: Arc::clone(&self.entropy),
@@ -289,6 +291,7 @@ impl Boot {
             render_metrics: Box::new(|_| String::new()),
             requests: Arc::new(IgnoreRequests),
             lag: Arc::new(IgnoreLag),
+            encryption: None,
             configuration: Arc::new(FixedConfiguration {
                 version: String::new(),
                 since: SystemTime::UNIX_EPOCH,

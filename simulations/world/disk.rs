@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use atoll::model::digest::{DigestSum, RowHasher};
 use atoll::model::ids::Key;
-use atoll::model::placement::hashed_part;
+use atoll::model::partitioning::hashed_part;
 use atoll::model::record::RecordType;
 use atoll::ports::store::{
     Committer, Completion, Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet,

@@ -47,6 +47,8 @@ pub struct Path {
     pub bytes_per_second: Option<u64>,
     /// Whether all traffic is blocked.
     pub is_blocked: bool,
+    /// Whether the topology forbids direct connections. Dialing is then a violation.
+    pub is_firewalled: bool,
 }
 
 impl Path {
@@ -210,6 +212,15 @@ impl Fabric {
         wires.iter().map(|wire| wire.bytes_in_flight()).sum()
     }
 
+    /// Returns the bytes that each node has sent on the connections that still exist.
+    pub fn sent_bytes(&self) -> BTreeMap<Site, u64> {
+        let mut totals = BTreeMap::new();
+        for (site, bytes) in self.live_wires().iter().flat_map(|wire| wire.sent_bytes()) {
+            *totals.entry(site).or_default() += bytes;
+        }
+        totals
+    }
+
     fn live_wires(&self) -> Vec<Arc<Wire>> {
         let mut state = self.lock();
         state.wires.retain(|wire| wire.strong_count() > 0);
@@ -233,6 +244,12 @@ impl Network for SimNetwork {
             .find(|(_, to)| (to.region, to.node) == (target.region, target.node))
             .ok_or(LinkError::TimedOut)?;
         let directions = [fabric.direction(local, peer), fabric.direction(peer, local)];
+        if directions[0].lock().is_firewalled {
+            fabric
+                .recorder
+                .report_violation("hubs", format!("{local} dialed {peer} directly"));
+            return Err(LinkError::TimedOut);
+        }
         let [(outbound_delay, _), (return_delay, _)] =
             directions.map(|direction| fabric.sample_transit(direction, 1200));
         tokio::time::sleep(outbound_delay).await;

@@ -77,6 +77,9 @@ struct State {
     first_contexts: BTreeMap<(PartitionId, ReplicaId), VersionVector>,
     /// The first writer and the commit at each log position, for multi-node regions.
     by_position: BTreeMap<(RegionId, PartitionId, LogIndex), (Site, Arc<Commit>)>,
+    /// Commits at log positions that a rollback caused to be written again. They are not in the
+    /// evidence until another region receives them.
+    rewritten: Vec<(PartitionId, Arc<Commit>)>,
     /// The latest term in which each partition had a leader, for multi-node regions.
     terms: BTreeMap<(RegionId, PartitionId), Term>,
     /// Indexes of the Raft entries that any replica of a partition has applied, by leadership.
@@ -388,6 +391,17 @@ impl Recorder {
         Ok(commit)
     }
 
+    /// Returns a function to call when all disks of `region` are rolled back to their current state.
+    /// The region may then write each later log position once more.
+    pub fn prepare_rollback(&self, region: RegionId) -> impl FnOnce() + use<> {
+        let state = Arc::clone(&self.state);
+        let written: BTreeSet<_> = state.lock().by_position.keys().copied().collect();
+        move || {
+            let positions = &mut state.lock().by_position;
+            positions.retain(|position, _| position.0 != region || written.contains(position));
+        }
+    }
+
     /// Returns whether this is the region's first write to the log position. Reports a violation if
     /// an earlier write differs.
     fn is_first(&self, site: Site, key: LogKey, commit: &Arc<Commit>) -> bool {
@@ -406,6 +420,7 @@ impl Recorder {
                  that position"
             );
             self.report_violation("replicas", detail);
+            self.state.lock().rewritten.push((partition, Arc::clone(commit)));
         }
         false
     }
@@ -438,15 +453,18 @@ impl Recorder {
             ));
             let mut state = self.state.lock();
             let vector = state.causal_closure(partition, &vector);
-            let commit_id = |logged: &Logged| (logged.commit.origin, logged.commit.first_seq);
+            let commit_id = |commit: &Commit| (commit.origin, commit.first_seq);
             let all = state.evidence.logged.iter();
             let all = all.filter(|logged| logged.partition == partition);
             let local = all.clone().filter(|logged| logged.region == site.region);
-            let mut known: BTreeSet<_> = local.map(commit_id).collect();
-            let covered = all.filter(|logged| logged.commit.last_seq() <= vector.get(&logged.commit.origin));
-            let received: Vec<Arc<Commit>> = covered
-                .filter(|logged| known.insert(commit_id(logged)))
-                .map(|logged| Arc::clone(&logged.commit))
+            let mut known: BTreeSet<_> = local.map(|logged| commit_id(&logged.commit)).collect();
+            let rewritten = state.rewritten.iter().filter(|(id, _)| *id == partition);
+            let received: Vec<Arc<Commit>> = all
+                .map(|logged| &logged.commit)
+                .chain(rewritten.map(|(_, commit)| commit))
+                .filter(|commit| commit.last_seq() <= vector.get(&commit.origin))
+                .filter(|commit| known.insert(commit_id(commit)))
+                .cloned()
                 .collect();
             for commit in received {
                 state.log(site.region, partition, LogIndex(0), commit);

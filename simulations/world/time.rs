@@ -59,6 +59,11 @@ pub fn within<T>(anchor: Anchor, inside: impl FnOnce() -> T) -> T {
     result
 }
 
+/// Returns the reading of a perfect wall clock.
+pub fn true_time() -> WallTime {
+    SimClock::default().read()
+}
+
 /// Sleeps until `moment`, or returns immediately if it has passed. Must be called inside a process.
 pub async fn sleep_until(moment: Moment) {
     let now = now();

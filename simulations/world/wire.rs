@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use atoll::ports::link::{
     CloseCode, Connection, FrameReceiver, FrameSender, LinkError, PeerIdentity, Stream,
 };
+use atoll::wire::messages::Message;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -56,6 +57,10 @@ struct State {
     /// side that opened it.
     streams: BTreeMap<u64, [Pipe; 2]>,
     streams_opened: u64,
+    /// Total size of the frames that each side has sent.
+    sent_bytes: [u64; 2],
+    /// Whether the connection is one hop of a tunnel.
+    is_tunnel: bool,
     /// Bytes in flight across all streams.
     bytes: usize,
 }
@@ -190,6 +195,22 @@ impl Wire {
             end.closed.get_or_insert((time::now(), error));
         }
         self.wake_all();
+    }
+
+    pub fn sent_bytes(&self) -> [(Site, u64); 2] {
+        [0, 1].map(|side| (self.sites[side], self.lock().sent_bytes[side]))
+    }
+
+    /// Records a frame sent by `side`, and returns whether the frame opens a lane. The reports in
+    /// a tunnel are not the sender's own, and have already been recorded on a direct link.
+    fn record(&self, side: usize, frame: &[u8]) -> bool {
+        let mut state = self.lock();
+        if state.sent_bytes == [0, 0] {
+            state.is_tunnel = matches!(Message::decode(frame), Ok(Message::OpenTunnel(_)));
+        }
+        state.sent_bytes[side] += frame.len() as u64;
+        let (from, to) = (self.sites[side], self.sites[1 - side]);
+        !state.is_tunnel && self.fabric.recorder.record_frame(from, to, frame)
     }
 
     pub fn bytes_in_flight(&self) -> u64 {
@@ -407,10 +428,7 @@ impl FrameSender for Sender {
         let is_first = !std::mem::replace(&mut self.is_announced, true);
         let (wire, side) = (&self.handle.wire, self.handle.side);
         let other = 1 - side;
-        let opens_lane = wire
-            .fabric
-            .recorder
-            .record_frame(wire.sites[side], wire.sites[other], &frame);
+        let opens_lane = wire.record(side, &frame);
         let (transit_time, is_duplicated) = wire.fabric.sample_transit(&wire.towards[other], frame.len());
         let mut state = wire.lock();
         let pipes = state.streams.get_mut(&self.id);

@@ -47,6 +47,8 @@ impl NotAdmitted {
 #[derive(Debug, Default)]
 pub struct Admissions {
     in_flight: Arc<AdmissionState>,
+    /// Set in a placement's engine. Each of that engine's requests holds a reference.
+    engine: Option<Arc<()>>,
     is_draining: AtomicBool,
     is_stopping: AtomicBool,
     stopping: Notify,
@@ -122,6 +124,7 @@ pub struct Admission {
 #[derive(Debug)]
 struct RequestSlot {
     state: Arc<AdmissionState>,
+    _engine: Option<Arc<()>>,
     body_bytes: AtomicUsize,
     /// The client's share of the node's resources. `None` for internal work and operator requests,
     /// which are subject only to the node-wide limits.
@@ -268,6 +271,17 @@ impl Drop for CountedResponse {
 }
 
 impl Admissions {
+    /// Returns a controller for a placement's engine, which shares the node's pools but drains and
+    /// stops independently.
+    #[must_use]
+    pub fn for_placement(&self) -> Self {
+        Self {
+            in_flight: Arc::clone(&self.in_flight),
+            engine: Some(Arc::default()),
+            ..Self::default()
+        }
+    }
+
     /// Admits a request that is subject only to the node-wide limits, with no per-client limit.
     pub fn admit(&self, body_bytes: usize, expelled: Option<String>) -> Result<Admission, RegionError> {
         self.admit_to_share(None, body_bytes, expelled)
@@ -295,6 +309,7 @@ impl Admissions {
         state.take(share.map(Arc::as_ref), Budget::Requests, 1, 0)?;
         let slot = RequestSlot {
             state: Arc::clone(state),
+            _engine: self.engine.clone(),
             body_bytes: AtomicUsize::new(0),
             share: share.cloned(),
         };
@@ -348,9 +363,13 @@ impl Admissions {
         }
     }
 
-    /// Returns the number of admitted requests that have not finished.
+    /// Returns the number of admitted requests that have not finished. The count of the global
+    /// engine includes the requests of placements.
     pub fn in_flight(&self) -> usize {
-        self.in_flight.node.used(Budget::Requests)
+        match &self.engine {
+            Some(engine) => Arc::strong_count(engine) - 1,
+            None => self.in_flight.node.used(Budget::Requests),
+        }
     }
 
     /// Returns the name of each pool and the fraction of it that is in use.
@@ -404,6 +423,21 @@ mod tests {
         ] {
             assert_eq!(admissions.rejected(reason), times, "{}", reason.name());
         }
+    }
+
+    #[test]
+    fn placement_shares_the_pools_but_stops_alone() {
+        let node = Admissions::default();
+        let placement = node.for_placement();
+        let placed = placement.admit(0, None).unwrap();
+        let global: Vec<_> = std::iter::from_fn(|| node.admit(0, None).ok()).collect();
+        assert_eq!(global.len(), limits::ADMITTED_REQUESTS_MAX - 1);
+        assert!(placement.admit(0, None).is_err());
+        assert_eq!(placement.in_flight(), 1);
+        placement.stop();
+        drop(placed);
+        assert_eq!(placement.in_flight(), 0);
+        assert!(placement.admit(0, None).is_err() && node.admit(0, None).is_ok());
     }
 
     #[tokio::test(start_paused = true)]

@@ -59,10 +59,16 @@ pub enum Queue {
     /// Writes forwarded to a partition leader. They share a limited number of RPC slots with Raft
     /// traffic, and each permit represents one slot.
     ForwardedWrites,
+    /// Merge handlers that are being compiled or executed.
+    Merges,
+    /// Requests that are proxied to or from this node. Each has a small receive window.
+    ProxiedRequests,
+    /// Large receive windows for proxied transfers.
+    ProxyWindows,
 }
 
 impl Queue {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 13] = [
         Self::Uploads,
         Self::StoredChunks,
         Self::ReadChunks,
@@ -73,6 +79,9 @@ impl Queue {
         Self::CatchUps,
         Self::ForwardedRequests,
         Self::ForwardedWrites,
+        Self::Merges,
+        Self::ProxiedRequests,
+        Self::ProxyWindows,
     ];
 
     /// Returns the queue's name, as used in metrics and documentation, and its number of permits
@@ -89,6 +98,9 @@ impl Queue {
             Self::CatchUps => ("catch_ups", limits::CATCH_UPS_MAX),
             Self::ForwardedRequests => ("forwarded_requests", limits::FORWARDED_REQUESTS_MAX),
             Self::ForwardedWrites => ("forwarded_writes", limits::FORWARDED_WRITE_SLOTS_MAX),
+            Self::Merges => ("merges", limits::MERGES_MAX),
+            Self::ProxiedRequests => ("proxied_requests", limits::PROXIED_REQUESTS_MAX),
+            Self::ProxyWindows => ("proxy_windows", limits::PROXY_LARGE_WINDOWS_MAX),
         }
     }
 

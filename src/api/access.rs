@@ -185,8 +185,8 @@ pub(crate) fn check_policies(
         Handler::Operators(..) => Permission::GetCluster,
         Handler::Admins(..) => {
             let detail = "an access key with a policy cannot manage keys (it could create a more \
-                 privileged key) or read conflicts or erase records (they can involve any \
-                 record): use a key without a policy";
+                 privileged key) or read conflicts, erase records or manage merge handlers (they \
+                 can involve any record): use a key without a policy";
             return Err(Problem::new(Code::Forbidden, detail));
         }
     };

@@ -16,7 +16,7 @@ use crate::coordinator::response::Response;
 use crate::model::access::{AccessKeyId, Principal, Role};
 use crate::model::change::{ConflictPolicy, Content, Delta, Replaces};
 use crate::model::errors::RegionError;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::request::{Action, Query, Request};
 use crate::model::rows::Row;
 use crate::model::workspace::RowSource as _;

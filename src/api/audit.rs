@@ -12,6 +12,8 @@ use axum::http::{StatusCode, header};
 
 use crate::api::credentials::Identity;
 use crate::api::endpoints::{Handler, RouteMatch};
+use crate::api::headers::ATOLL_PLACEMENT;
+use crate::api::placements::native;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::relay::RelayedBy;
@@ -21,13 +23,48 @@ use crate::auth::audit::{AuditLog, Call, Client, Source};
 use crate::auth::session::Session;
 use crate::catalog::key_usage::TenantUsage;
 use crate::coordinator::relay::Target;
-use crate::model::access::{AccessKeyId, Principal, Role};
+use crate::model::access::{AccessKeyId, Grant, Principal, Role};
+use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::trace::{TraceContext, TraceId};
 use crate::ports::clock::Clock as _;
 
 /// Status code logged when a client disconnects before the response. nginx uses the same code.
 const DISCONNECTED: u16 = 499;
+
+/// Query parameters of cluster endpoints that can contain keys.
+const KEY_PARAMETERS: [&str; 3] = ["after", "key", "prefix"];
+
+/// The part of a request that is omitted from the log because of a placement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Withheld {
+    Nothing,
+    /// The [`KEY_PARAMETERS`].
+    Parameters,
+    /// The query, and everything in the resource after the namespace.
+    Keys,
+    /// The query and the resource, in which the namespace could not be identified.
+    Resource,
+}
+
+impl Withheld {
+    fn redact(self, call: &mut Call) {
+        let end = match self {
+            Self::Nothing => return,
+            Self::Parameters => {
+                return call
+                    .parameters
+                    .retain(|name, _| !KEY_PARAMETERS.contains(&name.as_str()));
+            }
+            Self::Keys => call.resource.find('/').map(|slash| slash + 1),
+            Self::Resource => (!call.resource.is_empty()).then_some(0),
+        };
+        if let Some(end) = end {
+            call.resource.replace_range(end.., "?");
+        }
+        call.parameters.retain(|name, _| name == "method");
+    }
+}
 
 /// A request that is recorded in the audit log.
 pub(crate) struct AuditedRequest {
@@ -44,6 +81,9 @@ pub(crate) struct AuditedRequest {
     /// administrative change, this also means that the `requested` line has been written to the
     /// audit log.
     is_admitted: bool,
+    withheld: Withheld,
+    /// Applies in addition if the request is rejected.
+    withheld_if_rejected: Withheld,
 }
 
 impl AuditedRequest {
@@ -109,7 +149,30 @@ impl AuditedRequest {
             is_change: requires_admin && writes,
             tenant: usage.and_then(|usage| usage.tenant().cloned()),
             is_admitted: false,
+            withheld: Withheld::Nothing,
+            withheld_if_rejected: Withheld::Nothing,
         }))
+    }
+
+    /// Returns a grant that resolves names in the caller's tenant.
+    pub(crate) fn naming(&self) -> Grant {
+        Grant {
+            tenant: self.call.tenant,
+            ..Grant::for_role(Role::Reader)
+        }
+    }
+
+    /// Omits the request's keys if they may belong to a placement that excludes this region. The
+    /// resource must start with `namespace`, which is `None` if it is invalid or unknown.
+    pub(crate) fn confine(&mut self, security: &Security, namespace: Option<&Namespace>) {
+        if !security.residency.may_log(namespace) {
+            self.withheld = namespace.map_or(Withheld::Resource, |_| Withheld::Keys);
+            self.withheld.redact(&mut self.call);
+        }
+        // The client may have intended the namespace of any tenant.
+        if matches!(self.client, Client::Anonymous(_)) && !security.residency.may_log(None) {
+            self.withheld_if_rejected = Withheld::Resource;
+        }
     }
 
     /// Records the parameters of a request that is about to execute. If the request is an
@@ -126,6 +189,7 @@ impl AuditedRequest {
         let parameters = parameters.iter();
         let parameters = parameters.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         self.call.parameters = parameters.collect();
+        self.withheld.redact(&mut self.call);
         if let Some(tenant) = &self.tenant
             && let Err(rejection) = security.rate_limiter.count_audited(tenant, self.is_change)
         {
@@ -177,12 +241,13 @@ impl AuditedRequest {
         status: StatusCode,
     ) {
         if self.is_admitted {
-            let call = Call {
+            let mut call = Call {
                 action: action.to_owned(),
                 resource,
                 parameters,
                 ..self.call.clone()
             };
+            self.withheld.redact(&mut call);
             self.log
                 .record_optional(security.clock.now(), call, status.as_u16());
         }
@@ -201,7 +266,8 @@ impl AuditedRequest {
         }
     }
 
-    fn log_throttled(self, security: &Security, status: u16) {
+    fn log_throttled(mut self, security: &Security, status: u16) {
+        self.withheld_if_rejected.redact(&mut self.call);
         let source = Source {
             client: self.client,
             is_administrative: self.requires_admin,
@@ -261,6 +327,11 @@ impl<'a> AuditTrail<'a> {
         }
     }
 
+    /// Leaves the logging of the request to another engine of this node.
+    pub(crate) fn cancel(&mut self) {
+        self.route = None;
+    }
+
     /// Records the result of authentication.
     pub(crate) fn identify(&mut self, identity: Identity) {
         (self.identity, self.is_authenticating) = (identity, false);
@@ -299,6 +370,16 @@ impl<'a> AuditTrail<'a> {
         let call = || describe_call(security, route, parts, self.trace);
         let mut audited =
             AuditedRequest::new(security, parts, &self.identity, required, is_security_event, call)?;
+        let namespace = native::namespace(&audited.naming(), route, parts);
+        if route.endpoint.is_in_namespace() {
+            audited.confine(security, namespace.as_ref());
+        } else if !security.residency.may_log(
+            namespace
+                .as_ref()
+                .filter(|_| !parts.headers.contains_key(&ATOLL_PLACEMENT)),
+        ) {
+            audited.withheld = Withheld::Parameters;
+        }
         if self.identity.principal == Principal::Anonymous
             && let Some((id, _)) = parts.headers.get(header::AUTHORIZATION).and_then(access::bearer)
         {

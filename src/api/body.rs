@@ -52,6 +52,19 @@ impl RequestBody {
         }
     }
 
+    /// Returns the length of the body, if the client has declared it.
+    pub(crate) fn declared_bytes(&self) -> Option<u64> {
+        self.declared_bytes
+    }
+
+    /// Removes the unread part of the body, so that another engine can read it.
+    pub(crate) fn take(&mut self) -> Body {
+        match std::mem::replace(&mut self.finished, true) {
+            true => Body::empty(),
+            false => std::mem::take(&mut self.stream),
+        }
+    }
+
     /// Reads the whole body, counting bytes against `admission` as they arrive.
     ///
     /// # Errors

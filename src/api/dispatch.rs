@@ -24,9 +24,10 @@ use crate::api::audit::AuditTrail;
 use crate::api::body::RequestBody;
 use crate::api::credentials::Identity;
 use crate::api::endpoints::{Handler, RouteMatch, Verb};
-use crate::api::headers::ATOLL_REGION;
+use crate::api::headers::{ATOLL_EXPECT_REGION, ATOLL_PLACEMENT, ATOLL_REGION};
 use crate::api::http_request::{self, HttpRequest};
 use crate::api::observer::RequestObserver;
+use crate::api::placements::{self, EngineRouter, Route};
 use crate::api::problem::{Code, HttpResult, Problem};
 use crate::api::query::Query;
 use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
@@ -41,6 +42,7 @@ use crate::telemetry::tracer::Tracer;
 
 /// State of the native API's request pipeline, which passes each handler its part.
 pub(crate) struct NativeApi {
+    pub(crate) engines: Arc<EngineRouter>,
     pub(crate) settings: Arc<ApiSettings>,
     pub(crate) security: Arc<Security>,
     pub(crate) tracer: Arc<Tracer>,
@@ -75,7 +77,11 @@ pub(crate) async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Re
         // Unwind safety: all state shared between handlers is protected by the region's guards.
         AssertUnwindSafe(running).catch_unwind().await
     };
-    let mut response = to_response(result, parts.uri.path());
+    let mut response = to_response(api, result, parts.uri.path());
+    let is_proxied = match response.extensions().get() {
+        Some(placements::Routed::Locally) => return Ok(response),
+        routed => routed.is_some(),
+    };
     let created = response.extensions().get::<AccessKeyId>().copied();
     trail.end(response.status(), created).await;
     if response.status().is_client_error() || response.status().is_server_error() {
@@ -88,7 +94,7 @@ pub(crate) async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Re
             response.headers_mut().insert(header::CONNECTION, close);
         }
     }
-    if verb == Some(Verb::Head) {
+    if verb == Some(Verb::Head) && !is_proxied {
         response = without_body(response);
     }
     sandbox(response.headers_mut());
@@ -97,9 +103,9 @@ pub(crate) async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Re
         .headers_mut()
         .entry(&ATOLL_REGION)
         .or_insert_with(|| api.region_header.clone());
-    let kind = match parts.extensions.get::<Target>() {
-        Some(_) => RequestKind::for_relay(verb),
-        None => RequestKind::new(route.map(|route| route.index), verb, level.get().copied()),
+    let kind = match is_proxied || parts.extensions.get::<Target>().is_some() {
+        true => RequestKind::for_relay(verb),
+        false => RequestKind::new(route.map(|route| route.index), verb, level.get().copied()),
     };
     if let Some(trace) = &trace {
         traces::end(&api.tracer, trace, kind, response.status());
@@ -127,11 +133,12 @@ fn sandbox(headers: &mut HeaderMap) {
 }
 
 /// Converts a handler's result or panic into a response.
-fn to_response(result: thread::Result<HttpResult>, path: &str) -> Response<Body> {
+fn to_response(api: &NativeApi, result: thread::Result<HttpResult>, path: &str) -> Response<Body> {
     match result {
         Ok(Ok(response)) => response,
         Ok(Err(problem)) => problem.into_response(),
         Err(panic) => {
+            let path = api.security.residency.may_log(None).then_some(path);
             tracing::error!(path, panic = panic_text(&*panic), "a request handler panicked");
             Problem::internal().into_response()
         }
@@ -155,26 +162,24 @@ async fn run(
     trail: &mut AuditTrail<'_>,
 ) -> HttpResult {
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
-    // Proxies reject or rewrite such paths inconsistently, so clients must not rely on them.
-    if !target.is_ascii() {
-        let offset = target.bytes().take_while(u8::is_ascii).count();
-        return Err(Problem::invalid(format!(
-            "the path or query has a non-ASCII byte at offset {offset}: it must be \
-             percent-encoded, for example 'é' as '%C3%A9'"
-        )));
-    }
-    let Some(route @ RouteMatch { endpoint, params, .. }) = routed.route else {
-        return Err(Problem::not_found(format!(
-            "no endpoint matches {:?}: see /openapi.json for the available endpoints, and encode \
-             '/' in a key as '%2F'",
-            parts.uri.path()
-        )));
-    };
-    let Some(verb) = routed.verb.filter(|verb| endpoint.accepts(*verb)) else {
-        return Err(method_not_allowed(&parts.method, endpoint.path));
-    };
+    let (route @ RouteMatch { endpoint, .. }, verb) = check_route(parts, &routed, target)?;
+    check_region(api, parts)?;
     if let Handler::Auth(_, handle) = endpoint.handler {
         return Box::pin(auth::handle(api, (endpoint, handle), parts, body)).await;
+    }
+    let mut remote = None;
+    if api.engines.is_active()
+        || (!endpoint.is_in_namespace() && parts.headers.contains_key(&ATOLL_PLACEMENT))
+    {
+        match Box::pin(placements::native::route(api, &route, parts)).await? {
+            Some(Route::Local(engine)) => {
+                trail.cancel();
+                let request = Request::from_parts(parts.clone(), body.take());
+                return Ok(engine.execute(request, placements::Routed::Locally).await);
+            }
+            Some(Route::Remote(regions)) => remote = Some(Box::new(regions)),
+            None => {}
+        }
     }
     let mut identity = Identity::ANONYMOUS;
     let checked = access::check(&api.security, &route, &parts.headers, &mut identity).await;
@@ -198,7 +203,7 @@ async fn run(
         target,
         path: parts.uri.path(),
         query: &query,
-        params,
+        params: route.params,
         namespace: namespace.as_ref(),
         headers: &parts.headers,
         level: routed.level,
@@ -208,7 +213,55 @@ async fn run(
         body: &http_request::NO_BODY,
         admission: None,
     };
-    execute(api, &http, &parts.extensions, body).await
+    match remote {
+        Some(remote) => Box::pin(placements::native::forward(api, &remote, (&http, parts), body)).await,
+        None => execute(api, &http, &parts.extensions, body).await,
+    }
+}
+
+/// Checks that an endpoint accepts the request's path and method.
+fn check_route<'a>(
+    parts: &Parts,
+    routed: &Routed<'a>,
+    target: &str,
+) -> Result<(RouteMatch<'a>, Verb), Problem> {
+    // Proxies reject or rewrite such paths inconsistently, so clients must not rely on them.
+    if !target.is_ascii() {
+        let offset = target.bytes().take_while(u8::is_ascii).count();
+        return Err(Problem::invalid(format!(
+            "the path or query has a non-ASCII byte at offset {offset}: it must be \
+             percent-encoded, for example 'é' as '%C3%A9'"
+        )));
+    }
+    let Some(route @ RouteMatch { endpoint, .. }) = routed.route else {
+        return Err(Problem::not_found(format!(
+            "no endpoint matches {:?}: see /openapi.json for the available endpoints, and encode \
+             '/' in a key as '%2F'",
+            parts.uri.path()
+        )));
+    };
+    let Some(verb) = routed.verb.filter(|verb| endpoint.accepts(*verb)) else {
+        return Err(method_not_allowed(&parts.method, endpoint.path));
+    };
+    Ok((route, verb))
+}
+
+/// Enforces `Atoll-Expect-Region` on the node that the client contacted. The header prevents a retry
+/// through a global name from running in a region that does not have its idempotency key.
+fn check_region(api: &NativeApi, parts: &Parts) -> Result<(), Problem> {
+    let mut expected = parts.headers.get_all(&ATOLL_EXPECT_REGION).iter();
+    if expected.all(|region| *region == api.region_header)
+        || parts.extensions.get::<relay::RelayedBy>().is_some()
+        || parts.extensions.get::<placements::Routed>().is_some()
+    {
+        return Ok(());
+    }
+    let detail = format!(
+        "the request arrived in {}, which differs from Atoll-Expect-Region, so nothing was changed: \
+         use an endpoint of the expected region",
+        api.data.identity.region
+    );
+    Err(Problem::new(Code::WrongRegion, detail))
 }
 
 /// Passes an authorized request to its handler, or to the node that `Atoll-Target` selects.

@@ -92,6 +92,9 @@ pub(crate) enum Handler {
     Probe(HandlerFn<HealthApi>),
 }
 
+/// Name of the only record write that requires the admin role. Batches cannot contain it.
+pub(crate) const RECLAIM: &str = "reclaim";
+
 /// Named schemas of request and response bodies.
 pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
 
@@ -268,6 +271,7 @@ impl Endpoint {
     pub(crate) fn required_role(&self) -> Option<(Role, Resource<'static>)> {
         match self.handler {
             Handler::Read(..) => Some((Role::Reader, Resource::Tenant)),
+            Handler::Write(_, RECLAIM, _) => Some((Role::Admin, Resource::Tenant)),
             Handler::Write(..) | Handler::Batch => Some((Role::Writer, Resource::Tenant)),
             Handler::Namespaces(..) if self.verb.writes() => Some((Role::Admin, Resource::Tenant)),
             Handler::Feeds(..) if self.verb.writes() => Some((Role::Writer, Resource::Tenant)),
@@ -312,7 +316,7 @@ impl Endpoint {
     pub(crate) fn has_entity_tag(&self) -> bool {
         match self.handler {
             Handler::Read(record_type, _) | Handler::Write(record_type, ..) => {
-                self.param_count == if record_type.has_parts() { 3 } else { 2 }
+                self.path.ends_with('}') && self.param_count == if record_type.has_parts() { 3 } else { 2 }
             }
             _ => false,
         }

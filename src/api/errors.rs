@@ -9,6 +9,7 @@ use crate::api::redact::internal_details;
 use crate::model::errors::{Committed, RegionError};
 use crate::model::limits;
 use crate::model::request::WriteRejection;
+use crate::model::rows::bounded::BoundedRejection;
 
 impl From<RegionError> for Problem {
     fn from(error: RegionError) -> Self {
@@ -86,9 +87,20 @@ pub(crate) fn rejected(rejection: &WriteRejection) -> Problem {
         }
         WriteRejection::ReadLimitExceeded => Problem::new(Code::TooLarge, rejection.to_string())
             .with("limit_bytes", limits::TRANSACTION_READ_BYTES_MAX.into()),
-        WriteRejection::CounterOverflow(_) | WriteRejection::TooManySiblings { .. } => {
-            Problem::new(Code::Conflict, rejection.to_string())
+        WriteRejection::Bounded(BoundedRejection::Absent) => Problem::not_found(rejection.to_string()),
+        WriteRejection::Bounded(BoundedRejection::SoldOut) => {
+            Problem::new(Code::SoldOut, rejection.to_string())
         }
+        WriteRejection::Bounded(BoundedRejection::RightsUnavailable(_)) => {
+            Problem::new(Code::RightsUnavailable, internal_details(&rejection.to_string()))
+                .with("committed_locally", Value::from(false))
+                .retry_after(1)
+        }
+        WriteRejection::Bounded(BoundedRejection::Exists)
+        | WriteRejection::CounterOverflow(_)
+        | WriteRejection::TooManySiblings { .. }
+        | WriteRejection::Locked(_)
+        | WriteRejection::Pinned(_) => Problem::new(Code::Conflict, rejection.to_string()),
     }
 }
 

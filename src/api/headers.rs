@@ -19,6 +19,8 @@ pub(crate) static ATOLL_STALENESS_MS: HeaderName = HeaderName::from_static("atol
 pub(crate) static IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// The versions of a register that the client has seen.
 pub(crate) static ATOLL_CONTEXT: HeaderName = HeaderName::from_static("atoll-context");
+/// The merge handler that computed the value from several siblings.
+pub(crate) static ATOLL_MERGED_BY: HeaderName = HeaderName::from_static("atoll-merged-by");
 /// The time at which the value that was read expires (RFC 3339).
 pub(crate) static ATOLL_EXPIRES_AT: HeaderName = HeaderName::from_static("atoll-expires-at");
 /// The version that was written or read.
@@ -29,6 +31,10 @@ pub(crate) static ATOLL_LEADER: HeaderName = HeaderName::from_static("atoll-lead
 pub(crate) static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// The region that served the request.
 pub(crate) static ATOLL_REGION: HeaderName = HeaderName::from_static("atoll-region");
+/// The placement that a cluster request addresses, or that served the request.
+pub(crate) static ATOLL_PLACEMENT: HeaderName = HeaderName::from_static("atoll-placement");
+/// The only region that may accept the request.
+pub(crate) static ATOLL_EXPECT_REGION: HeaderName = HeaderName::from_static("atoll-expect-region");
 
 /// Splits a header value at commas, because a proxy may have merged repeated headers (RFC 9110,
 /// section 5.3). Empty elements are skipped. If all elements are empty, yields the whole value so
@@ -58,6 +64,18 @@ pub(crate) fn sessions(sessions: &Sessions, headers: &HeaderMap) -> Result<Sessi
         }
     }
     Ok(merged)
+}
+
+/// Extends a newly issued session token, so that it also covers the request's sessions in other
+/// engines.
+pub(crate) fn continue_session(sessions: &Sessions, request: &HeaderMap, issued: &mut String) {
+    let lines = request.get_all(&ATOLL_SESSION).iter();
+    let received = lines
+        .filter_map(|line| line.to_str().ok())
+        .flat_map(|line| line.split(','));
+    if let Some(extended) = sessions.carry_over(issued, received.map(str::trim)) {
+        *issued = extended;
+    }
 }
 
 pub(super) fn conflicting_values(name: &HeaderName) -> Problem {

@@ -10,6 +10,7 @@
 //! - `credentials`, `cookies` and `access`: authentication and authorization
 //! - `audit`: audit logging
 //! - `relay`: execution on another node (`Atoll-Target`)
+//! - `placements`: routing to the engine that stores a namespace
 //! - `console`: the web console's files
 //! - `path`, `query`, `headers` and `body`: request parsing
 //! - `problem` and `errors`: RFC 9457 error responses
@@ -43,9 +44,12 @@ mod http_request;
 mod keys_test;
 #[cfg(test)]
 mod limits_test;
+#[cfg(test)]
+mod merge_handlers_test;
 mod observer;
 mod openapi;
 pub(crate) mod path;
+pub(crate) mod placements;
 #[cfg(test)]
 mod policies_test;
 pub(crate) mod problem;
@@ -68,6 +72,7 @@ pub(crate) mod test_client;
 mod traces;
 pub(crate) mod v1;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::ready;
 use std::sync::{Arc, Weak};
@@ -79,12 +84,17 @@ use axum::http::{HeaderValue, Response, header};
 use axum::response::IntoResponse as _;
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
+use parking_lot::RwLock;
+use tokio::time::Instant;
 use tower::Service;
 
 use crate::api::console::stored_content::BrowserUse;
 use crate::api::problem::Problem;
+use crate::api::s3::access_log::delivery;
 use crate::api::s3::state::S3Api;
+use crate::model::placement::PlacementName;
 use crate::peers::request_handler::PeerRequestHandler;
+use crate::supervision::Supervisor;
 
 // The parsers of the data API that the fuzzer calls.
 #[cfg(feature = "testing")]
@@ -109,6 +119,8 @@ type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 struct Apis {
     native: Arc<NativeApi>,
     s3: Arc<S3Api>,
+    /// The running placement engines. Empty except in the global engine.
+    placements: RwLock<BTreeMap<PlacementName, ApiService>>,
 }
 
 impl std::fmt::Debug for ApiService {
@@ -120,7 +132,23 @@ impl std::fmt::Debug for ApiService {
 impl ApiService {
     pub(crate) fn new(native: NativeApi, s3: S3Api) -> Self {
         let (native, s3) = (Arc::new(native), Arc::new(s3));
-        Self(Arc::new(Apis { native, s3 }))
+        let service = Self(Arc::new(Apis {
+            native,
+            s3,
+            placements: RwLock::default(),
+        }));
+        service.link_router();
+        service
+    }
+
+    /// Starts the worker that delivers S3 server access logs.
+    pub(crate) fn start_access_logs(&self, supervisor: &Supervisor) {
+        delivery::start(Arc::clone(&self.0.s3), supervisor);
+    }
+
+    /// Delivers the buffered access log records. Must precede the draining of the partitions.
+    pub(crate) fn flush_access_logs(&self, deadline: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(delivery::flush(&self.0.s3, deadline))
     }
 
     /// Returns the handler for requests that other nodes relay to this node.

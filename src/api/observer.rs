@@ -37,7 +37,7 @@ impl RequestKind {
         Self::new(Some(routes::all().count()), verb, None)
     }
 
-    /// Returns the kind of a request that was relayed to another node, which counts it by route.
+    /// Returns the kind of a request that was relayed or proxied. The other node counts its route.
     pub(crate) fn for_relay(verb: Option<Verb>) -> Self {
         Self::new(Some(routes::all().count() + 1), verb, None)
     }

@@ -193,6 +193,11 @@ const DATA_HEADERS: &[Parameter] = &[
          fails with 503",
     ),
     Text(
+        "Atoll-Expect-Region",
+        "Any other region that receives the request rejects it with 421. Makes retries through a \
+         global name safe, because idempotency keys are local to a region",
+    ),
+    Text(
         "traceparent",
         "The trace that the request is part of (W3C Trace Context). Invalid values are ignored",
     ),
@@ -202,6 +207,12 @@ const TARGET: &[Parameter] = &[Text(
     "Atoll-Target",
     "`REGION` or `REGION/NODE`. Executes the request there, with the caller's credentials. \
      Returns 404 if the target does not exist, and 503 if it is unreachable",
+)];
+
+const PLACEMENT: &[Parameter] = &[Text(
+    "Atoll-Placement",
+    "Applies the request to this placement instead of the global data. Changes to cluster-wide \
+     state, such as access keys and regions, reject the header",
 )];
 
 const IDEMPOTENCY: &[Parameter] = &[Text(
@@ -227,6 +238,7 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
         (true, "query", endpoint.query),
         (true, "header", endpoint.headers),
         (is_relayable(endpoint.path), "header", TARGET),
+        (endpoint.path.starts_with("/v1/cluster/"), "header", PLACEMENT),
         (endpoint.has_entity_tag(), "header", conditions),
         (is_admitted, "header", DATA_HEADERS),
         (is_admitted && writes, "header", IDEMPOTENCY),
@@ -315,7 +327,12 @@ fn response_headers(endpoint: &Endpoint) -> Value {
     add(
         endpoint.is_register(),
         "Atoll-Context",
-        "With the `siblings` policy: the causal context to send with the next write",
+        "Unless the policy is `lww`: the causal context to send with the next write",
+    );
+    add(
+        endpoint.is_register() && !writes,
+        "Atoll-Merged-By",
+        "The merge handler, if it computed the value from several siblings",
     );
     add(
         is_admitted && writes,
@@ -406,6 +423,16 @@ fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
             Code::Conflict,
             "`conflict`: the request conflicts with the stored state, or the idempotency key was \
              used for a different request",
+        ),
+        (
+            endpoint.is_in_namespace(),
+            Code::OutsidePlacement,
+            "`outside_placement`: repeat the request at `Location`; nothing was changed",
+        ),
+        (
+            is_admitted,
+            Code::WrongRegion,
+            "`wrong_region`: this is not the region in `Atoll-Expect-Region`; nothing was changed",
         ),
         (
             has_body,

@@ -41,6 +41,10 @@ pub(crate) enum Code {
     TooLarge,
     UriTooLong,
     HeadersTooLarge,
+    /// The request arrived in a region other than the one in `Atoll-Expect-Region`.
+    WrongRegion,
+    /// The region is outside a placement that forbids transit.
+    OutsidePlacement,
     /// An internal error occurred on this node.
     Internal,
     /// The node is at capacity.
@@ -52,6 +56,10 @@ pub(crate) enum Code {
     Timeout,
     /// The namespace or tenant has reached its storage quota.
     QuotaExceeded,
+    /// A bounded counter would drop below its floor.
+    SoldOut,
+    /// The remaining rights of a bounded counter are unreachable or frozen.
+    RightsUnavailable,
 }
 
 impl Code {
@@ -125,6 +133,16 @@ impl Code {
                 StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
                 "The request headers are too large",
             ),
+            Self::WrongRegion => (
+                "wrong_region",
+                StatusCode::MISDIRECTED_REQUEST,
+                "The request arrived in another region",
+            ),
+            Self::OutsidePlacement => (
+                "outside_placement",
+                StatusCode::TEMPORARY_REDIRECT,
+                "The data is placed in other regions",
+            ),
             Self::Internal => ("internal", StatusCode::INTERNAL_SERVER_ERROR, "Internal error"),
             Self::Overloaded => (
                 "overloaded",
@@ -140,6 +158,12 @@ impl Code {
                 "timeout",
                 StatusCode::GATEWAY_TIMEOUT,
                 "The outcome is not known yet",
+            ),
+            Self::SoldOut => ("sold_out", StatusCode::CONFLICT, "Sold out"),
+            Self::RightsUnavailable => (
+                "rights_unavailable",
+                StatusCode::SERVICE_UNAVAILABLE,
+                "The remaining rights are unavailable",
             ),
             Self::QuotaExceeded => (
                 "quota_exceeded",
@@ -307,6 +331,7 @@ pub(crate) struct ProblemSchema {
     status: u16,
     /// `invalid_request`, `unauthenticated`, `forbidden`, `not_found`, `method_not_allowed`,
     /// `request_timeout`, `conflict`, `precondition_failed`, `too_large`, `too_many_requests`,
+    /// `sold_out`, `rights_unavailable`, `outside_placement`,
     /// `internal`, `overloaded`, `unavailable`, `timeout` or `quota_exceeded`.
     code: String,
     /// A description of the failure and how to resolve it.
@@ -314,6 +339,12 @@ pub(crate) struct ProblemSchema {
     /// For `precondition_failed`: the current entity tag in `ETag` format, or null if the resource
     /// does not exist.
     current_etag: Option<String>,
+    /// For `outside_placement`: the name of the placement.
+    placement: Option<String>,
+    /// For `outside_placement`: the regions that serve the placement, nearest first.
+    regions: Option<Vec<String>>,
+    /// For `outside_placement`: the base URLs of those regions.
+    endpoints: Option<Vec<String>>,
     /// For batches: the zero-based index of the failed operation.
     operation: Option<u64>,
     /// For traced requests: the trace ID, for searching traces and logs.

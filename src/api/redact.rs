@@ -25,7 +25,12 @@ pub(crate) fn internal_details(message: &str) -> String {
 /// Redacts the description of a health problem for an unauthenticated probe. The panic message of a
 /// crashed task is removed entirely, because it can contain keys or values.
 pub(crate) fn health_reason(reason: &str) -> String {
-    let markers = ["has failed: ", "is restarting: ", "most recently with: "];
+    let markers = [
+        "has failed: ",
+        "is restarting: ",
+        "is not running: ",
+        "most recently with: ",
+    ];
     let end = markers
         .iter()
         .filter_map(|marker| Some(reason.find(marker)? + marker.len()));

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::api::placements::Residency;
 use crate::api::relay::Relay;
 use crate::api::v1::auth::throttle::SignInThrottle;
 use crate::auth::audit::AuditLog;
@@ -14,15 +15,21 @@ use crate::catalog::access::AccessCatalog;
 use crate::catalog::authorizer::Authorizer;
 use crate::catalog::key_usage::RateLimiter;
 use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::scope::EngineScope;
 use crate::config::SinkConfig;
+use crate::config::dns::DnsConfig;
 use crate::coordinator::access_keys::AccessKeys;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::audit_head::AuditHeads;
 use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::departures::Departures;
 use crate::coordinator::executor::Executor;
+use crate::coordinator::iam::IamRecords;
 use crate::coordinator::inspector::Inspector;
+use crate::coordinator::kms_keys::KmsKeys;
+use crate::coordinator::merge_handlers::MergeHandlers;
 use crate::coordinator::node_admin::NodeAdmin;
+use crate::coordinator::placement_admin::PlacementAdmin;
 use crate::coordinator::region_admin::RegionAdmin;
 use crate::coordinator::regions::Regions;
 use crate::coordinator::replication_admin::ReplicationAdmin;
@@ -32,11 +39,11 @@ use crate::erasure::Erasures;
 use crate::feeds::Feeds;
 use crate::health::status::StatusReporter;
 use crate::model::ids::RegionId;
+use crate::model::region_list::Secondary;
 use crate::objects::{MissingObjects, Objects};
 use crate::ports::clock::ClusterClock;
 use crate::ports::entropy::Entropy;
 use crate::sinks::Sinks;
-use crate::supervision::Registry;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
 
@@ -52,16 +59,23 @@ pub(crate) struct ApiSettings {
     pub(crate) body_timeout: Duration,
     /// URL of the native API of every node in `regions.toml`, with the node's region.
     pub(crate) node_urls: Vec<(RegionId, String)>,
+    /// The secondaries in `regions.toml`.
+    pub(crate) secondaries: BTreeMap<RegionId, Secondary>,
     /// Zones in `regions.toml`, by node name.
     pub(crate) zones: BTreeMap<String, String>,
     /// URL of this node's S3 endpoint. `None` if S3 is disabled.
     pub(crate) s3_url: Option<String>,
-    /// Base domain for virtual-hosted-style S3 requests. `None` allows only path-style requests.
-    pub(crate) s3_domain: Option<String>,
+    /// URL of every S3 endpoint in `regions.toml`, with its region.
+    pub(crate) s3_urls: Vec<(RegionId, String)>,
+    /// Base domains for virtual-hosted-style S3 requests. The first match applies.
+    pub(crate) s3_domains: Vec<String>,
+    pub(crate) dns: Option<DnsConfig>,
     /// Whether bucket names are unique across the cluster rather than per tenant.
     pub(crate) s3_global_names: bool,
     /// Whether new S3 buckets have ACLs enabled by default.
     pub(crate) s3_acls: bool,
+    /// Whether `[encryption]` is configured, which SSE-S3 and SSE-KMS require.
+    pub(crate) encrypts_at_rest: bool,
     /// The destinations that notification configurations may refer to.
     pub(crate) sinks: Vec<SinkConfig>,
 }
@@ -72,6 +86,7 @@ pub(crate) struct Security {
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) rate_limiter: Arc<RateLimiter>,
     pub(crate) sign_ins: SignInThrottle,
+    pub(crate) residency: Residency,
     /// `None` if auditing is disabled.
     pub(crate) audit: Option<Arc<AuditLog>>,
     pub(crate) clock: Arc<ClusterClock>,
@@ -91,23 +106,25 @@ pub(crate) struct DataApi {
     pub(crate) executor: Arc<Executor>,
     pub(crate) access_keys: Arc<AccessKeys>,
     pub(crate) settings_store: Arc<SettingsStore>,
+    pub(crate) merge_handlers: Arc<MergeHandlers>,
     pub(crate) security: Arc<Security>,
     pub(crate) feeds: Arc<Feeds>,
 }
 
 /// State of the `/v1/cluster` handlers.
 pub(crate) struct ClusterApi {
+    pub(crate) scope: EngineScope,
     pub(crate) identity: NodeIdentity,
     pub(crate) settings: Arc<ApiSettings>,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) partitions: Arc<PartitionTable>,
-    pub(crate) workers: Registry,
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) regions: Arc<Regions>,
     pub(crate) access_keys: Arc<AccessKeys>,
     pub(crate) audit_heads: Arc<AuditHeads>,
+    pub(crate) iam: Arc<IamRecords>,
     pub(crate) departures: Arc<Departures>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
     pub(crate) inspector: Arc<Inspector>,
@@ -115,7 +132,10 @@ pub(crate) struct ClusterApi {
     pub(crate) objects: Objects,
     pub(crate) security: Arc<Security>,
     pub(crate) region_admin: Arc<RegionAdmin>,
+    pub(crate) placement_admin: Arc<PlacementAdmin>,
     pub(crate) erasures: Arc<Erasures>,
+    pub(crate) merge_handlers: Arc<MergeHandlers>,
+    pub(crate) kms_keys: Arc<KmsKeys>,
     pub(crate) backups: Arc<Backups>,
     pub(crate) feeds: Arc<Feeds>,
     pub(crate) sinks: Arc<Sinks>,
@@ -125,6 +145,8 @@ pub(crate) struct ClusterApi {
 
 /// State of the health probes and the metrics endpoint.
 pub(crate) struct HealthApi {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) access: Arc<AccessCatalog>,
     pub(crate) status: Arc<StatusReporter>,
     pub(crate) render_metrics: RenderMetrics,

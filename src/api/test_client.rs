@@ -18,7 +18,7 @@ use crate::model::change::{Change, Commit, ConflictPolicy, Content, Delta, Repla
 use crate::model::coverage::CoverageReport;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Incarnation, Key, RegionId, ReplicaId};
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::record::RecordId;
 use crate::model::session::SessionToken;
 use crate::model::vector::VersionVector;

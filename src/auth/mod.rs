@@ -10,6 +10,8 @@
 //! contain secrets.
 
 pub mod audit;
+pub mod envelope;
+pub(crate) mod http;
 mod key_file;
 pub mod oidc;
 pub mod relay;
@@ -17,6 +19,7 @@ pub mod session;
 pub(crate) mod sigv4;
 pub mod temporary;
 
+use std::fmt::Display;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -217,8 +220,8 @@ impl AuthKey {
         self.older.first().unwrap_or(&self.newest)
     }
 
-    /// Encrypts an access key secret, binding the ciphertext to `id`.
-    pub fn seal(&self, id: AccessKeyId, secret: &str) -> SealedSecret {
+    /// Encrypts the secret of an access key or KMS key, binding the ciphertext to `id`.
+    pub fn seal(&self, id: impl Display, secret: &str) -> SealedSecret {
         let nonce = random();
         let mut bytes = secret.as_bytes().to_vec();
         let (key, aad) = (&self.newest.encryption_key, Aad::from(id.to_string()));
@@ -239,10 +242,10 @@ impl AuthKey {
         self.reveal(id, sealed, fingerprint)
     }
 
-    /// Decrypts an access key secret, passes it to `read`, and then zeroes the plaintext.
+    /// Decrypts the output of [`Self::seal`], passes it to `read`, and then zeroes the plaintext.
     pub fn reveal<T>(
         &self,
-        id: AccessKeyId,
+        id: impl Display,
         sealed: &SealedSecret,
         read: impl FnOnce(&str) -> T,
     ) -> Option<T> {
@@ -361,7 +364,8 @@ pub fn new_secret() -> String {
     URL_SAFE_NO_PAD.encode(random::<SECRET_BYTES>())
 }
 
-fn random<const N: usize>() -> [u8; N] {
+/// Returns bytes from the cryptographically secure generator of the operating system.
+pub(crate) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     let result = SystemRandom::new().fill(&mut bytes);
     result.expect("the system random number generator is always available after boot");

@@ -3,7 +3,7 @@
 //! TLS alone would let the holder of a stolen node certificate collect clients' credentials and
 //! forge their source addresses.
 
-use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
 use crate::auth::{AuthKey, random};
 
@@ -22,6 +22,11 @@ impl<'a> RelayCipher<'a> {
                 .collect(),
             None => vec![Self(None)],
         }
+    }
+
+    /// Generates the key for a [`StreamCipher`], unless this cipher leaves messages unchanged.
+    pub fn new_stream_key(self) -> Option<[u8; 32]> {
+        self.0.map(|_| random())
     }
 
     /// Encrypts `message` and binds it to `context`.
@@ -52,5 +57,20 @@ impl<'a> RelayCipher<'a> {
             .len();
         message.truncate(len);
         Some(message)
+    }
+}
+
+/// The cipher for the frames of one proxied request. A key per request keeps bulk transfers from
+/// exhausting the number of random nonces that are safe under `auth.key`.
+pub struct StreamCipher(Option<LessSafeKey>);
+
+impl StreamCipher {
+    pub fn new(key: Option<[u8; 32]>) -> Self {
+        let key = key.map(|key| UnboundKey::new(&AES_256_GCM, &key).expect("the key has 256 bits"));
+        Self(key.map(LessSafeKey::new))
+    }
+
+    pub fn get(&self) -> RelayCipher<'_> {
+        RelayCipher(self.0.as_ref())
     }
 }

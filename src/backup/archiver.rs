@@ -73,11 +73,13 @@ impl Archiver {
             ..
         } = manifest.header;
         if (cluster, partitions) != (log.identity.cluster, log.identity.partitions)
+            || manifest.header.placement != backups.scope.placement
             || log.frontier().await?.position[0].get(&founder) == 0
         {
             return Err(BackupError::Rejected(format!(
-                "the backup at {location} belongs to another cluster, named {cluster}, and was not \
-                 changed: set read_only = true to restore from it, and back up to an empty target"
+                "the backup at {location} belongs to another cluster, named {cluster}, or to another \
+                 or an earlier placement, and was not changed: set read_only = true to restore from it, \
+                 and back up to an empty target"
             )));
         }
         let chunks = StoredChunks::load(&target, &manifest).await?;
@@ -124,6 +126,7 @@ impl Archiver {
             .min_by_key(|replica| replica.incarnation);
         Ok(Manifest::new(Header {
             cluster: log.identity.cluster,
+            placement: backups.scope.placement,
             founder: founder.ok_or_else(RegionError::unexpected)?,
             partitions: log.identity.partitions,
             revision: BatchId {

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use tempfile::{TempDir, tempdir};
 use tokio::time::sleep;
 
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::ids::Incarnation;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::node::test_cluster::objects::content;
 use crate::node::test_cluster::{ClusterNode, TestCluster, check, until, wait_until, write_all_types};
 use crate::ports::clock::format_wall_time;
@@ -33,8 +34,12 @@ pub(crate) fn table(target: &TempDir, options: &str) -> String {
 }
 
 async fn finish(node: &ClusterNode, operation: &str) -> Value {
+    finish_in(node, "main", operation).await
+}
+
+pub(super) async fn finish_in(node: &ClusterNode, backup: &str, operation: &str) -> Value {
     let started = node
-        .api(&format!("POST /v1/cluster/backups/main/{operation}"), &[], "")
+        .api(&format!("POST /v1/cluster/backups/{backup}/{operation}"), &[], "")
         .await;
     let status = format!(
         "GET /v1/cluster/backup-jobs/{}",
@@ -236,6 +241,9 @@ async fn failed_restore_names_the_file_and_keeps_the_cluster_closed() {
     source.create_bucket().await;
     put(&source[0], "k", "data").await;
     run(&source[0], "create").await;
+    // Clusters of the same name differ only in their incarnations, which are in whole seconds.
+    let incarnation = source[0].replica_id().incarnation;
+    until(async || Incarnation::starting_at(source[0].now(), None) > incarnation).await;
     source.stop().await;
     let pack = large_files(&target).remove(0);
     let intact = fs::read(&pack).unwrap();

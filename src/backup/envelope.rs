@@ -16,7 +16,7 @@ use crc_fast::{CrcAlgorithm, Digest};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 const HEADER_BYTES: usize = 1 + 8 + 16;
 const COMPRESSION_LEVEL: i32 = 1;
 /// Bounds the memory that a forged blob can make a node allocate.

@@ -23,14 +23,14 @@ use crate::model::change::ChangeMeta;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Namespace, PartitionCount, PartitionId};
 use crate::model::partition::{Delivery, PartitionState, delivery};
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::{RecordId, RowId};
 use crate::model::rows::{self, Row};
 use crate::model::workspace::RowSource as _;
 use crate::ports::blocking::BlockingWork;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::StoredRows;
-use crate::storage::{RocksConfig, RocksStore};
+use crate::storage::{Cipher, RocksConfig, RocksStore, random_bytes};
 use crate::wire::codec::{self, DecodeError};
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::RowKey;
@@ -122,7 +122,9 @@ impl Image {
                 memtable_bytes: MEMORY_BYTES,
                 disk_reserve_bytes: reserve_bytes,
             };
-            let (store, _) = RocksStore::open(directory.path(), config)?;
+            // The key is never stored, so files that a crash leaves behind are unreadable.
+            let cipher = Arc::new(Cipher::new(&random_bytes()));
+            let (store, _) = RocksStore::open_with(directory.path(), config, Some(cipher))?;
             Ok::<_, BackupError>(Self {
                 store,
                 partitions,

@@ -16,12 +16,13 @@ use tokio::time::{Instant, sleep};
 use crate::backup::error::BackupError;
 use crate::backup::restore::RestoreRequest;
 use crate::catalog::iam_values;
+use crate::catalog::scope::EngineScope;
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::region_log::RegionLog;
 use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{BackupName, Namespace, RegionId};
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::ports::clock::Clock as _;
 use crate::ports::entropy::Entropy;
 
@@ -153,6 +154,7 @@ impl Progress {
 
 /// Stores, lists and runs jobs.
 pub(crate) struct Jobs {
+    pub(crate) scope: EngineScope,
     pub(crate) entropy: Arc<dyn Entropy>,
     pub(crate) log: Arc<RegionLog>,
     pub(crate) iam: Arc<IamRecords>,
@@ -177,7 +179,7 @@ impl Jobs {
                     return Ok(other.clone());
                 }
                 (JobKind::Restore(old), JobKind::Restore(new)) if old.conflicts_with(new) => {
-                    let id = other.id;
+                    let id = self.scope.qualify(other.id);
                     return Err(RegionError::Conflict(format!(
                         "job {id} is restoring the same data: wait for it, or run `atoll backup cancel {id}`"
                     )));

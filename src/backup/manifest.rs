@@ -20,7 +20,8 @@ use crate::model::feed::Cursor;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{ClusterName, PartitionCount, PartitionId, ReplicaId};
 use crate::model::object::ChunkId;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::placement::PlacementId;
 use crate::ports::clock::{Clock as _, ClusterClock, format_wall_time};
 use crate::ports::entropy::Entropy;
 use crate::topology::group_table::GroupTable;
@@ -48,6 +49,8 @@ pub(crate) struct Reference {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) cluster: ClusterName,
+    /// `None` in a backup of the global engine.
+    pub(super) placement: Option<PlacementId>,
     /// A replica that has written to the system partition. It distinguishes clusters of the same name.
     pub(super) founder: ReplicaId,
     pub(crate) partitions: PartitionCount,

@@ -12,6 +12,7 @@
 //! - `archiver` adds log entries and snapshots, and `chunks` adds the object data that they refer to.
 //! - `prune` removes expired data, and `verify` reads everything back.
 //! - `image` reconstructs the rows as of a time. `restore` and `reconcile` write them to the cluster.
+//! - `placement` keeps restored data in its placement.
 
 mod archiver;
 #[cfg(test)]
@@ -23,6 +24,9 @@ mod error;
 mod image;
 mod jobs;
 mod manifest;
+mod placement;
+#[cfg(test)]
+mod placement_test;
 mod prune;
 mod reconcile;
 mod restore;

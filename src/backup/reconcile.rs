@@ -20,7 +20,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, PartitionCount, PartitionId};
 use crate::model::notification::{Cause, EventType, Notification};
 use crate::model::object::{ChunkId, NULL_VERSION, ObjectBytes, ObjectVersion};
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::record::{RecordId, RecordType, RowId};
 use crate::model::request::{Action, Operation, Precondition, Query, Transaction, WriteRequest};
 use crate::model::restore::{are_equivalent, effective_version, transactions};
@@ -395,7 +395,7 @@ impl Reconciler<'_> {
         };
         let stored = backups
             .objects
-            .store(&to, Some(version.size), body, on_data, &admission)
+            .store(&to, Some(version.stored_size()), body, on_data, &admission)
             .await
             .map_err(|failure| match failure {
                 StoreFailure::Body(error) => error,

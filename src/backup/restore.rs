@@ -17,29 +17,35 @@ use crate::backup::error::BackupError;
 use crate::backup::image::{Contents, END, Image};
 use crate::backup::jobs::{Job, JobKind, JobState, Progress};
 use crate::backup::manifest::Manifest;
+use crate::backup::placement;
 use crate::backup::reconcile::Reconciler;
 use crate::backup::service::Backups;
 use crate::backup::target::Target;
-use crate::catalog::iam_values;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::restore::RestoreState;
+use crate::catalog::{iam_values, kms_keys, system_records};
 use crate::model::access::Principal;
-use crate::model::bucket::{ACL, Bucket, BucketChange, LIFECYCLE, NOTIFICATION, POLICY, Versioning};
+use crate::model::binding::Assignment;
+use crate::model::bucket::{
+    ACL, Bucket, BucketChange, LIFECYCLE, NOTIFICATION, OBJECT_LOCK, POLICY, Versioning,
+};
+use crate::model::change::ConflictPolicy;
 use crate::model::erasure::{ErasureId, Part, Scope};
 use crate::model::errors::RegionError;
 use crate::model::feed::{Event, Selector, Value};
 use crate::model::hlc::{Hlc, WallTime};
-use crate::model::ids::Namespace;
+use crate::model::ids::{HandlerName, Namespace, Tenant};
+use crate::model::merge::MergeHandler;
 use crate::model::namespace::NamespaceChange;
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::ports::clock::format_wall_time;
 use crate::ports::store::Store;
-use crate::wire::{access_key, erasure};
+use crate::wire::{access_key, erasure, merge_handler, namespace};
 
 /// Time for which a request is repeated before the whole job is retried.
-const RETRY_TIME: Duration = Duration::from_secs(30);
+pub(super) const RETRY_TIME: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,8 +85,8 @@ impl RestoreRequest {
     /// Checks that the destination can accept this restore.
     pub(super) async fn check_destination(&self, backups: &Backups) -> Result<(), RegionError> {
         let earlier_restore = backups.namespaces.restore.check_complete();
-        if !self.is_whole_cluster() {
-            return earlier_restore;
+        if let RestoreScope::Namespace { destination, .. } = &self.scope {
+            return earlier_restore.and_then(|()| placement::check_destination(backups, destination));
         }
         if self.is_dry_run || earlier_restore.is_err() {
             return Ok(());
@@ -88,8 +94,8 @@ impl RestoreRequest {
         match namespaces_with_data(backups).await?.first() {
             None => Ok(()),
             Some(name) => Err(RegionError::Conflict(format!(
-                "a whole backup can only be restored into an empty cluster, but this cluster has data \
-                 in {name}: nothing was changed; restore single namespaces instead"
+                "a whole backup can only be restored into an empty cluster or placement, but there is \
+                 data in {name}: nothing was changed; restore single namespaces instead"
             ))),
         }
     }
@@ -150,6 +156,19 @@ async fn execute(
     .await
 }
 
+/// Returns the change that lets a live bucket hold the versions and locks of the `wanted` bucket.
+fn protection_change(live: &Bucket, wanted: &Bucket) -> Option<BucketChange> {
+    let lock = wanted
+        .documents
+        .get(OBJECT_LOCK)
+        .filter(|_| !live.has_object_lock());
+    let needs_versioning = live.versioning == Versioning::Off && wanted.versioning != Versioning::Off;
+    (needs_versioning || lock.is_some()).then(|| BucketChange::Change {
+        versioning: Some(wanted.versioning),
+        documents: BTreeMap::from_iter(lock.map(|text| (OBJECT_LOCK.to_owned(), Some(text.clone())))),
+    })
+}
+
 /// Repeats an idempotent operation while the cluster is temporarily unable to execute it.
 pub(super) async fn retry<T, F: Future<Output = Result<T, BackupError>>>(
     operation: impl Fn() -> F,
@@ -173,7 +192,7 @@ pub(super) struct Restore<'a> {
     /// The erasures since the restore point. Their keys are left unchanged.
     pub(super) erased: Vec<Scope>,
     /// The settings at the restore point.
-    settings: NamespaceCatalog,
+    pub(super) settings: NamespaceCatalog,
 }
 
 impl<'a> Restore<'a> {
@@ -195,10 +214,17 @@ impl<'a> Restore<'a> {
         }
         let reconcilers = restore.reconcilers().await?;
         let keys = restore.access_keys().await?;
+        let bindings = placement::missing_bindings(&restore)?;
         progress.start("checking the backup", reconcilers.len() as u64);
         let mut total = 0;
         for reconciler in &reconcilers {
             total += reconciler.check().await?;
+        }
+        let mut claimed = Vec::new();
+        for reconciler in reconcilers {
+            if Box::pin(placement::claim(&reconciler)).await? {
+                claimed.push(reconciler);
+            }
         }
         progress.start(
             if request.is_dry_run {
@@ -208,7 +234,7 @@ impl<'a> Restore<'a> {
             },
             total,
         );
-        Box::pin(restore.apply(job, &reconcilers, keys))
+        Box::pin(restore.apply(job, &claimed, keys, bindings))
             .await
             .map_err(|error| match error.is_transient() || request.is_dry_run {
                 true => error,
@@ -238,11 +264,18 @@ impl<'a> Restore<'a> {
         let scratch = (backups.scratch.as_path(), 2 * backups.disk_reserve_bytes);
         // The deletions of an erasure after the restorable range may not have been archived.
         let archived = at.min(source.1.header.timeline.newest().unwrap_or_default());
-        let mut erased = backups
-            .log
-            .database
-            .run(move |store| erasures_after(store, archived))
-            .await??;
+        let mut erased = Vec::new();
+        // A tenant may have been erased while the placement did not exist.
+        for database in [Some(&backups.log.database), backups.global_database.as_ref()]
+            .into_iter()
+            .flatten()
+        {
+            erased.extend(
+                database
+                    .run(move |store| erasures_after(store, archived))
+                    .await??,
+            );
+        }
         match Image::build(source, END, Contents::Nothing, scratch, progress).await {
             Ok(latest) => erased.extend(
                 latest
@@ -379,6 +412,7 @@ impl<'a> Restore<'a> {
         job: &Job,
         reconcilers: &[Reconciler<'_>],
         keys: Vec<Event>,
+        bindings: Vec<(Namespace, Assignment)>,
     ) -> Result<(), BackupError> {
         let (iam, closes_cluster) = (
             &self.backups.jobs.iam,
@@ -389,9 +423,12 @@ impl<'a> Restore<'a> {
             self.request.check_destination(self.backups).await?;
             iam.write_all(vec![RestoreState::write(job.id.0, true)]).await?;
             self.wait_for_replication().await?;
+            self.restore_handlers().await?;
         }
+        self.restore_kms_keys(reconcilers).await?;
         for reconciler in reconcilers {
-            let [before, after] = self.settings_changes(reconciler, job);
+            let [mut before, after] = self.settings_changes(reconciler, job);
+            self.provide_handler(reconciler, &mut before).await?;
             self.configure(&reconciler.destination, before).await?;
             if !reconciler.destination.is_whole_tenant() {
                 reconciler.run().await?;
@@ -399,6 +436,9 @@ impl<'a> Restore<'a> {
             self.configure(&reconciler.destination, after).await?;
         }
         if closes_cluster {
+            for (name, assignment) in bindings {
+                placement::assign(self.backups, &name, assignment).await?;
+            }
             for key in keys {
                 self.system_reconciler().write(&key).await?;
             }
@@ -410,6 +450,105 @@ impl<'a> Restore<'a> {
             self.wait_for_replication().await?;
         }
         Ok(())
+    }
+
+    /// Restores the missing KMS keys of the restored tenants. Keys are never copied to another
+    /// tenant, because their owner could not destroy the copies.
+    async fn restore_kms_keys(&self, reconcilers: &[Reconciler<'_>]) -> Result<(), BackupError> {
+        let tenants = reconcilers.iter();
+        let tenants = tenants.map(|one| (one.source.namespace.tenant(), one.destination.tenant()));
+        let mut tenants: BTreeSet<_> = tenants.collect();
+        if self.request.is_whole_cluster() {
+            // A tenant may have keys but only placed buckets, which are in another backup.
+            let all = self
+                .image
+                .run(|image| Ok(kms_keys::tenants(&image.store)?))
+                .await?;
+            tenants.extend(all.into_iter().map(|tenant| (tenant, tenant)));
+        }
+        let live = &self.backups.kms_keys;
+        for (from, to) in tenants {
+            let prefix = self.settings.kms_prefix(from);
+            let keys = self
+                .image
+                .run(move |image| Ok(kms_keys::list(&image.store, &prefix)?))
+                .await?;
+            let mut usable = keys.iter().filter(|key| key.secret.is_some());
+            if let Some(key) = usable.find(|key| from != to || live.reveal(from, key, |_| ()).is_err()) {
+                let warning = format!(
+                    "objects that use KMS key {} can be read only in their original tenant and with the original auth.key",
+                    key.name
+                );
+                self.progress.count("warning", || Some(warning));
+            }
+            if from == to && !keys.is_empty() && !self.request.is_dry_run {
+                live.import(to, keys, &self.backups.admitter.admit_unlimited()?)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores the merge handlers of all tenants.
+    async fn restore_handlers(&self) -> Result<(), BackupError> {
+        let listing = self
+            .image
+            .run(|image| Ok(system_records::record_ids(&image.store, &Namespace::system())?));
+        for record in listing.await? {
+            if let Some(name) = merge_handler::name_of(&record) {
+                let tenant = namespace::namespace_of(&record).and_then(|owner| owner.tenant());
+                self.copy_handler(name, tenant, tenant).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores the merge handler that `change` needs. Keeps a live handler with the same name,
+    /// because other namespaces may use it.
+    async fn provide_handler(
+        &self,
+        reconciler: &Reconciler<'_>,
+        change: &mut NamespaceChange,
+    ) -> Result<(), BackupError> {
+        let Some(&MergeHandler::Module(name)) = change.merge_handler.as_deref() else {
+            return Ok(());
+        };
+        let (source, destination) = (&reconciler.source.namespace, &reconciler.destination);
+        let live = self.backups.merge_handlers.list(destination.tenant()).await?;
+        if live.iter().all(|stored| stored.name != name)
+            && !self
+                .copy_handler(name, source.tenant(), destination.tenant())
+                .await?
+        {
+            (change.conflict_policy, change.merge_handler) = (Some(ConflictPolicy::Siblings), None);
+            let warning = format!("handler {name} is missing, so {destination} has the siblings policy");
+            self.progress.count("warning", || Some(warning));
+        }
+        Ok(())
+    }
+
+    /// Copies a merge handler from the backup. Returns `false` if the backup does not contain it.
+    async fn copy_handler(
+        &self,
+        name: HandlerName,
+        from: Option<Tenant>,
+        to: Option<Tenant>,
+    ) -> Result<bool, BackupError> {
+        let record = merge_handler::record_of(&self.settings.handler_prefix(from), name);
+        let reading = self
+            .image
+            .run(move |image| Ok(system_records::newest_payload(&image.store, &record)?));
+        let Some(module) = reading.await? else {
+            return Ok(false);
+        };
+        if !self.request.is_dry_run {
+            let (handlers, admission) = (
+                &self.backups.merge_handlers,
+                self.backups.admitter.admit_unlimited()?,
+            );
+            handlers.write(to, name, Some(module), &admission).await?;
+        }
+        Ok(true)
     }
 
     /// Returns the settings to change before and after the data of a namespace is written. Quotas and
@@ -431,8 +570,12 @@ impl<'a> Restore<'a> {
             .map(|_| Some(self.backups.log.identity.region));
         if self.request.restores_settings && self.settings.is_configured(&source) {
             if !destination.is_whole_tenant() {
-                before.conflict_policy =
-                    Some(wanted.conflict_policy).filter(|policy| *policy != live.conflict_policy);
+                if (wanted.conflict_policy, &wanted.merge_handler)
+                    != (live.conflict_policy, &live.merge_handler)
+                {
+                    before.conflict_policy = Some(wanted.conflict_policy);
+                    before.merge_handler = wanted.merge_handler;
+                }
                 (before.home_region, before.writes_at_home) = (home, Some(wanted.writes_at_home));
                 after.default_consistency = Some(wanted.default_consistency);
             }
@@ -468,13 +611,7 @@ impl<'a> Restore<'a> {
                     ..wanted
                 }))
             }
-            Some(live) if live.versioning == Versioning::Off && wanted.versioning != Versioning::Off => {
-                Some(BucketChange::Change {
-                    versioning: Some(wanted.versioning),
-                    documents: BTreeMap::new(),
-                })
-            }
-            Some(_) => None,
+            Some(live) => protection_change(&live, &wanted),
         }
         .map(Box::new);
         [before, after]

@@ -12,24 +12,32 @@ use crate::backup::archiver::Archiver;
 use crate::backup::error::BackupError;
 use crate::backup::jobs::{Job, JobKind, Jobs, Progress};
 use crate::backup::manifest::Manifest;
+use crate::backup::placement::check_source;
 use crate::backup::prune::prune;
 use crate::backup::restore::{Restore, RestoreScope};
 use crate::backup::target::Target;
 use crate::backup::verify::verify;
 use crate::catalog::access::AccessCatalog;
 use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::scope::EngineScope;
 use crate::config::BackupConfig;
 use crate::coordinator::admitter::Admitter;
+use crate::coordinator::kms_keys::KmsKeys;
+use crate::coordinator::merge_handlers::MergeHandlers;
+use crate::coordinator::placements::PlacementRouter;
 use crate::coordinator::region_log::RegionLog;
+use crate::model::binding::location_name;
 use crate::model::errors::RegionError;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{BackupName, Namespace};
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::placement::PlacementName;
 use crate::model::region_list::MemberState;
 use crate::objects::Objects;
 use crate::peers::fetch_rows::RowFetcher;
 use crate::ports::clock::{Clock as _, format_wall_time};
 use crate::region::RaftHandles;
+use crate::storage::Database;
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use crate::telemetry::counts::NodeCounters;
 
@@ -44,7 +52,12 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The configured backups.
 pub(crate) struct Backups {
+    /// The backups of all engines.
     pub(crate) configs: Vec<BackupConfig>,
+    pub(crate) scope: EngineScope,
+    pub(crate) placements: Arc<PlacementRouter>,
+    /// The global engine's database. `None` in the global engine itself.
+    pub(crate) global_database: Option<Database>,
     /// Directory for staged batches and restore images.
     pub(crate) scratch: PathBuf,
     pub(crate) disk_reserve_bytes: u64,
@@ -55,6 +68,8 @@ pub(crate) struct Backups {
     pub(crate) log: Arc<RegionLog>,
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) admitter: Arc<Admitter>,
+    pub(crate) merge_handlers: Arc<MergeHandlers>,
+    pub(crate) kms_keys: Arc<KmsKeys>,
     pub(crate) objects: Objects,
     pub(crate) fetcher: RowFetcher,
     /// `None` in a single-node region.
@@ -64,12 +79,16 @@ pub(crate) struct Backups {
 impl Backups {
     pub(crate) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         let schedule = Schedule::every(POLL_INTERVAL);
-        if !self.configs.is_empty() {
+        let is_own = |config: &BackupConfig| config.placement == self.scope.name();
+        if self.configs.iter().any(is_own) {
             supervisor.spawn_periodic(Spec::new("jobs"), schedule, Arc::clone(self), Self::run_next_job);
         }
         for config in self.configs.iter().filter(|config| config.region.is_some()) {
-            self.publish(config.name, None);
-            if config.region == Some(self.log.identity.region) {
+            // The global engine reports every backup, so that a backup without an engine is stale.
+            if is_own(config) || self.scope.placement.is_none() {
+                self.publish(config.name, None);
+            }
+            if is_own(config) && config.region == Some(self.log.identity.region) {
                 let (backups, config) = (Arc::clone(self), config.clone());
                 supervisor.spawn_worker(Spec::new("archive").key(config.name), schedule, move || {
                     ArchiveWorker {
@@ -89,17 +108,60 @@ impl Backups {
             self.configs.iter().find(|config| config.name == name),
             self.log.identity.node,
         );
-        found.ok_or_else(|| {
+        let config = found.ok_or_else(|| {
             RegionError::NotFound(format!(
                 "the regions.toml of {node} has no backup {name}: see `atoll backup list`"
             ))
-        })
+        })?;
+        if config.placement == self.scope.name() {
+            return Ok(config);
+        }
+        Err(RegionError::Conflict(
+            self.misconfiguration(config).unwrap_or_else(|| {
+                let placement = location_name(&config.placement);
+                format!("backup {name} belongs to placement {placement}: select that placement, or none")
+            }),
+        ))
+    }
+
+    /// Returns the reason why a placement's backup cannot run. Placements change at runtime, so
+    /// this cannot be checked when `regions.toml` is parsed.
+    pub(crate) fn misconfiguration(&self, config: &BackupConfig) -> Option<String> {
+        let (backup, name) = (config.name, config.placement?);
+        if !self.placements.exists(name) {
+            return Some(format!(
+                "backup {backup} is configured for placement {name}, which does not exist: create it \
+                 with `atoll placement create`, or correct regions.toml"
+            ));
+        }
+        let region = config
+            .region
+            .filter(|region| !self.placements.regions(name).contains(region))?;
+        Some(format!(
+            "backup {backup} is not being written, because {region} is not an active region of \
+             placement {name}: set its region to one from `atoll placement list`"
+        ))
+    }
+
+    /// Returns the placements that no backup is being written for.
+    pub(crate) fn uncovered_placements(&self) -> impl Iterator<Item = PlacementName> {
+        let placements = self.scope.global_peers.list().placements().iter();
+        let uncovered = placements.filter(|placement| {
+            !self.configs.iter().any(|config| {
+                config.placement == Some(placement.id.name)
+                    && config.region.is_some_and(|region| placement.is_serving(&region))
+            })
+        });
+        uncovered.map(|placement| placement.id.name)
     }
 
     /// Validates and records a job. A job that changes the backup runs in the region that writes the
     /// backup. Any other job runs in this region.
     pub(crate) async fn submit(&self, name: BackupName, mut kind: JobKind) -> Result<Job, RegionError> {
         let config = self.config(name)?;
+        if let Some(reason) = self.misconfiguration(config).filter(|_| kind.changes_backup()) {
+            return Err(RegionError::Conflict(reason));
+        }
         self.log
             .replicas
             .catch_up_with_configuration(&Namespace::iam())
@@ -168,6 +230,7 @@ impl Backups {
         let progress = &Progress::default();
         let operation = Box::pin(async {
             let target = Target::open(&self.config(job.backup)?.target).await?;
+            check_source(&self, &Manifest::load(&target).await?)?;
             match &job.kind {
                 JobKind::Restore(request) => Restore::run(&self, &job, request, &target, progress).await,
                 _ => verify(&target, &self.scratch, progress).await,

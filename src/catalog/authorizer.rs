@@ -11,7 +11,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::model::access::{Grant, Principal, Resource};
 use crate::model::errors::RegionError;
 use crate::model::limits;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::policy::{AccessRequest, RequestContext, Requester};
 use crate::model::request::Request;
 use crate::ports::clock::{Clock as _, ClusterClock};

@@ -9,7 +9,7 @@ use crate::catalog::iam_values;
 use crate::model::digest::DigestSum;
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::ports::store::Store;
 use crate::storage::partition::{LogTail, NextEntry, ReadError};
 use crate::topology::partition_table::{PartitionTable, PartitionView};

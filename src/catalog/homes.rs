@@ -12,7 +12,7 @@ use crate::model::consensus::{Epoch, HomeWrite, HomeWrites};
 use crate::model::ids::{Namespace, PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
-use crate::model::placement::{SYSTEM_PARTITION, partition_of};
+use crate::model::partitioning::{SYSTEM_PARTITION, partition_of};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::local_replica::LocalReplica;

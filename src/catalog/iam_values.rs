@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::model::change::Content;
 use crate::model::ids::{Key, Namespace};
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::model::rows::{RegisterRow, Row};

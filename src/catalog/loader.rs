@@ -6,7 +6,7 @@ use crate::catalog::access::AccessCatalog;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::system_records::{Catalog, read, read_all};
 use crate::model::ids::PartitionId;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::RecordId;
 use crate::storage::Database;
 use crate::storage::partition::ReadError;
@@ -14,19 +14,29 @@ use crate::storage::partition::ReadError;
 /// Reloads the catalogs after a partition has changed system records.
 pub struct CatalogLoader {
     pub(crate) namespaces: Arc<NamespaceCatalog>,
-    pub(crate) access: Arc<AccessCatalog>,
+    /// `None` in a placement's engine, whose records must never affect access keys.
+    pub(crate) access: Option<Arc<AccessCatalog>>,
     pub(crate) database: Database,
 }
 
 impl CatalogLoader {
-    fn catalogs(&self) -> [&dyn Catalog; 3] {
-        [&*self.namespaces, &*self.access, &self.namespaces.restore]
+    fn catalogs(&self) -> impl Iterator<Item = &dyn Catalog> {
+        let namespaces = &*self.namespaces;
+        let own: [&dyn Catalog; 3] = [namespaces, &namespaces.restore, &namespaces.dns_drains];
+        let access = self.access.as_deref().map(|access| access as &dyn Catalog);
+        access.into_iter().chain(own)
+    }
+
+    fn flush_access_keys(&self) {
+        if let Some(access) = &self.access {
+            access.flush_pending(self.database.committer.as_ref());
+        }
     }
 
     /// Reloads changed system records into the catalogs.
     pub fn refresh(&self, records: &[RecordId]) {
         for record in records {
-            let catalogs = self.catalogs().into_iter();
+            let catalogs = self.catalogs();
             for catalog in catalogs.filter(|catalog| catalog.namespace() == record.namespace) {
                 if let Err(error) = read(catalog, self.database.store.as_ref(), record) {
                     tracing::error!(key = %record.key, %error, "failed to read system record; the previous value stays in effect");
@@ -34,7 +44,7 @@ impl CatalogLoader {
             }
         }
         if !records.is_empty() {
-            self.access.flush_pending(self.database.committer.as_ref());
+            self.flush_access_keys();
         }
     }
 
@@ -45,7 +55,7 @@ impl CatalogLoader {
             for catalog in self.catalogs() {
                 read_all(catalog, self.database.store.as_ref())?;
             }
-            self.access.flush_pending(self.database.committer.as_ref());
+            self.flush_access_keys();
         }
         Ok(())
     }

@@ -5,13 +5,19 @@
 
 pub mod access;
 pub mod authorizer;
+pub mod bindings;
 pub mod consumers;
+pub(crate) mod dns_drains;
+mod fence;
 pub mod homes;
 pub(crate) mod iam_values;
 pub mod key_usage;
+pub(crate) mod kms_keys;
 pub mod loader;
+pub(crate) mod merge_handlers;
 pub mod namespace_usage;
 pub mod namespaces;
 pub mod quotas;
 pub mod restore;
-mod system_records;
+pub mod scope;
+pub(crate) mod system_records;

@@ -9,27 +9,34 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 
+use crate::catalog::bindings::BindingCatalog;
+use crate::catalog::dns_drains::DnsDrains;
 use crate::catalog::restore::RestoreState;
 use crate::catalog::system_records::{Catalog, read_all};
+use crate::model::binding::{Binding, BindingState};
 use crate::model::bucket::{self, Bucket};
 use crate::model::change::ConflictPolicy;
 use crate::model::chunk::ChunkOwner;
+use crate::model::errors::RegionError;
 use crate::model::generations::Generations;
 use crate::model::hlc::{Hlc, WallTime};
-use crate::model::ids::{Incarnation, Namespace, PartitionId, ReplicaId};
+use crate::model::ids::{HandlerName, Incarnation, Namespace, PartitionId, ReplicaId, Tenant};
 use crate::model::limits;
+use crate::model::merge::MergeHandler;
+use crate::model::mutation::{self, Mutation};
 use crate::model::namespace::{NamespaceConfiguration, Takeover};
 use crate::model::policy::Policy;
 use crate::model::record::{RecordId, Version};
-use crate::model::request::Transaction;
+use crate::model::request::{Action, Operation, Request, Transaction};
+use crate::model::results::{BucketSummary, NamespaceSummary};
 use crate::model::rows::RegisterRow;
 use crate::model::usage::Quota;
 use crate::model::vector::{Dot, VersionVector};
 use crate::ports::store::Store;
 use crate::storage::partition::ReadError;
-use crate::wire::agreement;
 use crate::wire::codec::DecodeError;
 use crate::wire::namespace::{self, StoredDot, StoredHome, StoredSetting, StoredTakeover};
+use crate::wire::{agreement, binding, kms, merge_handler};
 
 /// In-memory cache of all namespace configurations. Holds only the settings of each namespace's
 /// current generation.
@@ -55,7 +62,11 @@ pub struct NamespaceCatalog {
     pub(crate) has_dropped_rows: AtomicBool,
     /// Stored names of the generations that only this node's rows prove, and no system record.
     inferred: RwLock<BTreeSet<Namespace>>,
+    pub bindings: BindingCatalog,
+    /// Set in a placement's engine to the global catalog, which has the settings of tenants.
+    global: Option<Arc<Self>>,
     pub restore: RestoreState,
+    pub(crate) dns_drains: DnsDrains,
 }
 
 #[derive(Debug, Default)]
@@ -87,6 +98,12 @@ impl NamespaceCatalog {
         Ok(catalog)
     }
 
+    /// Makes the catalog read the settings of tenants from `global`.
+    #[must_use]
+    pub fn with_tenants_of(self, global: Option<Arc<Self>>) -> Self {
+        Self { global, ..self }
+    }
+
     /// Returns a clone of a namespace's configuration, or the defaults if it was never configured.
     pub fn get(&self, namespace: &Namespace) -> NamespaceConfiguration {
         self.read(namespace, NamespaceConfiguration::clone)
@@ -94,9 +111,44 @@ impl NamespaceCatalog {
 
     /// Calls `read` with a namespace's configuration, under the read lock.
     pub fn read<T>(&self, namespace: &Namespace, read: impl FnOnce(&NamespaceConfiguration) -> T) -> T {
-        let configured = self.configured.read();
+        let global = self.global.as_deref().filter(|_| namespace.is_whole_tenant());
+        let configured = global.unwrap_or(self).configured.read();
         let entry = configured.get(&namespace.without_generation());
         read(entry.map_or(&self.defaults, |entry| &entry.configuration))
+    }
+
+    /// Returns the location of a namespace. Only the global engine's catalog has bindings.
+    pub fn binding(&self, namespace: &Namespace) -> Binding {
+        match namespace.is_whole_tenant() {
+            true => Binding::Global,
+            false => self.bindings.read(namespace, BindingState::binding),
+        }
+    }
+
+    /// Loads the binding of `namespace`, unless the record belongs to a dropped tenant.
+    fn apply_binding(
+        &self,
+        namespace: Namespace,
+        record: &RecordId,
+        row: &RegisterRow,
+    ) -> Result<(), DecodeError> {
+        let Some((_, content)) = row.visible(WallTime::default()).next() else {
+            return Ok(());
+        };
+        if let Some((tenant, generation)) =
+            namespace::namespace_of(record).zip(namespace::generation_of(record))
+        {
+            self.on_dropped(&tenant, generation);
+        }
+        // Excludes a concurrent drop.
+        let _configured = self.configured.read();
+        match self.is_dropped_setting(record) {
+            true => self.has_dropped_settings.store(true, Ordering::Release),
+            false => self
+                .bindings
+                .insert(namespace, binding::decode(&content.payload)?),
+        }
+        Ok(())
     }
 
     /// Calls `read` with the generations of all namespaces, under the read lock.
@@ -174,6 +226,12 @@ impl NamespaceCatalog {
                 self.index_bucket(&name, None);
             }
         }
+        if let Some(tenant) = namespace
+            .as_tenant()
+            .filter(|_| generations.current(&namespace) < generation)
+        {
+            self.bindings.remove_tenant(tenant);
+        }
         generations.advance(&namespace, generation);
         self.has_dropped_settings.store(true, Ordering::Release);
         self.has_dropped_rows.store(true, Ordering::Release);
@@ -195,6 +253,48 @@ impl NamespaceCatalog {
         })
     }
 
+    /// Returns whether a transaction changes a lock or removes a version in a bucket with Object
+    /// Lock. Such a transaction needs the bucket's home region and a majority of regions (decision
+    /// 0089).
+    pub fn decides_locks(&self, transaction: &Transaction) -> bool {
+        transaction.writes.iter().any(|write| {
+            matches!(
+                write.operation,
+                Operation::LockObject { .. }
+                    | Operation::RemoveObjectVersion { .. }
+                    | Operation::ExpireVersion { .. }
+            ) && self.has_object_lock(&write.namespace)
+        })
+    }
+
+    /// Returns whether [`Self::decides_locks`] holds for the writes of a request.
+    pub fn is_lock_decision(&self, request: &Request) -> bool {
+        matches!(&request.action, Action::Write(transaction) if self.decides_locks(transaction))
+            && !mutation::is_on(Mutation::DecideLocksLocally)
+    }
+
+    pub fn has_object_lock(&self, namespace: &Namespace) -> bool {
+        self.read(namespace, |config| {
+            config.bucket.as_deref().is_some_and(Bucket::has_object_lock)
+        })
+    }
+
+    /// Checks that a namespace or tenant has no bucket with Object Lock.
+    ///
+    /// # Errors
+    /// Returns a conflict that names such a bucket.
+    pub fn check_no_object_lock(&self, scope: &Namespace) -> Result<(), RegionError> {
+        let mut buckets = self.buckets().into_iter();
+        match buckets.find(|(name, bucket)| scope.covers(name) && bucket.has_object_lock()) {
+            None => Ok(()),
+            Some((name, _)) => Err(RegionError::Conflict(format!(
+                "the bucket {} has Object Lock enabled, so nothing was changed: delete its versions \
+                 once their locks have ended, and then delete the bucket",
+                name.unqualified_name()
+            ))),
+        }
+    }
+
     /// Returns the bucket's policy, if any.
     pub fn policy(&self, bucket: &Namespace) -> Option<Policy> {
         self.configured.read().get(bucket)?.policy.clone()
@@ -203,10 +303,22 @@ impl NamespaceCatalog {
     /// Resolves a bucket name across all tenants. If regions concurrently created several buckets
     /// with the name, the oldest wins.
     pub fn bucket_named(&self, name: &str) -> Option<Namespace> {
+        let placed = self.bindings.claim(name);
         let buckets = self.buckets.read();
-        let named = buckets.get(name)?.iter();
-        let first = named.min_by_key(|(_, created)| **created);
-        first.map(|(bucket, _)| bucket.clone())
+        let named = buckets.get(name).into_iter().flatten();
+        let named = named.map(|(bucket, created)| (*created, bucket.clone()));
+        named.chain(placed).min().map(|(_, bucket)| bucket)
+    }
+
+    /// Resolves a bucket name that is unique across tenants. The caller's own bucket takes
+    /// precedence. Only the global engine's catalog has the names of all buckets.
+    pub fn resolve_bucket(&self, own: Namespace) -> Namespace {
+        if self.read(&own, |config| config.bucket.is_some())
+            || self.bindings.read(&own, |state| state.current.bucket.is_some())
+        {
+            return own;
+        }
+        self.bucket_named(own.unqualified_name()).unwrap_or(own)
     }
 
     /// Updates the indexes that are derived from a setting.
@@ -239,13 +351,16 @@ impl NamespaceCatalog {
         std::mem::take(&mut self.deleted_buckets.write())
     }
 
-    /// Returns the namespaces that have a quota, sorted by name.
+    /// Returns the tenants and namespaces that have a quota.
     pub fn quotas(&self) -> Vec<(Namespace, Quota)> {
+        let mut found = self.global.as_deref().map(Self::quotas).unwrap_or_default();
+        found.retain(|(holder, _)| holder.is_whole_tenant());
         let configured = self.configured.read();
         let quotas = configured
             .iter()
             .map(|(namespace, entry)| (namespace.clone(), entry.configuration.quota));
-        quotas.filter(|(_, quota)| *quota != Quota::default()).collect()
+        found.extend(quotas.filter(|(_, quota)| *quota != Quota::default()));
+        found
     }
 
     /// Returns the byte quotas that apply to a namespace: its own, followed by that of its tenant.
@@ -269,7 +384,8 @@ impl NamespaceCatalog {
 
     /// Returns the name and byte quota of a chunk owner, or `None` if the owner has no byte quota.
     pub fn quota_of_owner(&self, owner: ChunkOwner) -> Option<(Namespace, u64)> {
-        let holder = self.chunk_owners.read().get(&owner)?.clone();
+        let mut catalogs = std::iter::once(self).chain(self.global.as_deref());
+        let holder = catalogs.find_map(|catalog| catalog.chunk_owners.read().get(&owner).cloned())?;
         let quota_bytes = self.read(&holder, |config| config.quota.bytes)?;
         Some((holder, quota_bytes))
     }
@@ -296,6 +412,30 @@ impl NamespaceCatalog {
         after <= before || total - before + after <= limits::TENANT_SETTINGS_BYTES_MAX
     }
 
+    /// Returns the key prefix of the merge handlers in a tenant's current generation.
+    pub fn handler_prefix(&self, tenant: Option<Tenant>) -> String {
+        merge_handler::prefix_of(self.tenant_settings_name(tenant).as_ref())
+    }
+
+    /// Returns the key prefix of the KMS keys in a tenant's current generation.
+    pub fn kms_prefix(&self, tenant: Option<Tenant>) -> String {
+        kms::prefix_of(self.tenant_settings_name(tenant).as_ref())
+    }
+
+    fn tenant_settings_name(&self, tenant: Option<Tenant>) -> Option<Namespace> {
+        let global = self.global.as_deref().unwrap_or(self);
+        tenant.map(|tenant| global.settings_name(&Namespace::for_tenant(tenant)))
+    }
+
+    /// Returns the namespaces whose conflict policy uses one of a tenant's uploaded handlers.
+    pub fn using_handler(&self, tenant: Option<Tenant>, name: HandlerName) -> Vec<Namespace> {
+        let (configured, handler) = (self.configured.read(), MergeHandler::Module(name));
+        let using = configured.iter().filter(|(namespace, entry)| {
+            entry.configuration.merge_handler.as_deref() == Some(&handler) && namespace.tenant() == tenant
+        });
+        using.map(|(namespace, _)| namespace.clone()).collect()
+    }
+
     /// Returns all configured namespaces.
     pub fn configured(&self) -> Vec<Namespace> {
         self.configured.read().keys().cloned().collect()
@@ -308,6 +448,32 @@ impl NamespaceCatalog {
             .iter()
             .filter(|(_, entry)| entry.configuration.search_index() == Some(true));
         indexed.map(|(name, _)| self.stored_name(name)).collect()
+    }
+
+    /// Returns the configured namespaces of a tenant, or of the whole engine.
+    pub fn summaries(&self, tenant: Option<Tenant>) -> BTreeMap<Namespace, NamespaceSummary> {
+        let configured = self.configured.read();
+        let within = configured
+            .iter()
+            .filter(|(name, _)| tenant.is_none_or(|tenant| name.name_in(tenant).is_some()));
+        let summaries = within.map(|(name, entry)| {
+            let quota = entry.configuration.quota;
+            let bucket = entry.configuration.bucket.as_ref().map(|bucket| BucketSummary {
+                created: bucket.created,
+                location: bucket.documents.get(bucket::LOCATION).cloned(),
+                has_object_lock: bucket.has_object_lock(),
+            });
+            let merge_handler = entry.configuration.merge_handler.as_deref().cloned();
+            (
+                name.clone(),
+                NamespaceSummary {
+                    quota,
+                    bucket,
+                    merge_handler,
+                },
+            )
+        });
+        summaries.collect()
     }
 
     /// Returns all namespaces that are buckets.
@@ -327,7 +493,11 @@ impl Catalog for NamespaceCatalog {
     }
 
     fn apply_record(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
-        let Some(namespace) = namespace::namespace_of(record) else {
+        if let Some(bound) = binding::namespace_of(record) {
+            return self.apply_binding(bound, record, row);
+        }
+        let is_setting = merge_handler::name_of(record).is_none() && kms::parse(record).is_none();
+        let Some(namespace) = namespace::namespace_of(record).filter(|_| is_setting) else {
             self.has_dropped_settings
                 .fetch_or(self.is_dropped_setting(record), Ordering::AcqRel);
             return Ok(());
@@ -358,8 +528,9 @@ impl Catalog for NamespaceCatalog {
         let entry = configured.entry(namespace).or_default();
         match stored {
             StoredSetting::ConflictPolicy { conflict_policy } => {
-                entry.configuration.conflict_policy =
-                    namespace::parse_policy(&conflict_policy).ok_or_else(|| {
+                let config = &mut entry.configuration;
+                (config.conflict_policy, config.merge_handler) = namespace::parse_policy(&conflict_policy)
+                    .ok_or_else(|| {
                         DecodeError::new("a namespace's configuration", "unknown conflict policy")
                     })?;
             }

@@ -1,31 +1,65 @@
 //! Checks storage usage against the quotas of namespaces and tenants.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::RwLock;
 
 use crate::catalog::namespace_usage::UsageTable;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::model::chunk::ChunkOwner;
 use crate::model::generations::Generations;
 use crate::model::ids::{Namespace, PartitionCount};
+use crate::model::placement::PlacementName;
 use crate::model::usage::{ChunkBudget, NamespaceUsage, Quota, QuotaExceeded, Usage};
+
+/// The usage tables of a node's engines, by placement.
+type EngineTables = BTreeMap<Option<PlacementName>, Weak<UsageTable>>;
 
 /// Storage usage per namespace, and the quotas that limit it.
 pub struct Quotas {
     namespaces: Arc<NamespaceCatalog>,
-    pub usage: UsageTable,
+    /// The usage in this engine.
+    pub usage: Arc<UsageTable>,
+    engines: Arc<RwLock<EngineTables>>,
 }
 
 impl Quotas {
-    pub fn new(namespaces: Arc<NamespaceCatalog>, partitions: PartitionCount) -> Self {
+    /// Creates an engine's quotas. A placement's engine passes its name and the global quotas.
+    pub fn new(
+        namespaces: Arc<NamespaceCatalog>,
+        partitions: PartitionCount,
+        placement: Option<(PlacementName, &Self)>,
+    ) -> Self {
+        let ((name, global), usage) = (placement.unzip(), Arc::new(UsageTable::new(partitions)));
+        let engines = global
+            .map(|global| Arc::clone(&global.engines))
+            .unwrap_or_default();
+        engines.write().retain(|_, table| table.strong_count() > 0);
+        engines.write().insert(name, Arc::downgrade(&usage));
         Self {
             namespaces,
-            usage: UsageTable::new(partitions),
+            usage,
+            engines,
         }
     }
 
     /// Returns the usage in this region of a tenant, or of a namespace's current generation.
     pub fn in_region(&self, holder: &Namespace) -> Usage {
-        self.usage.in_region(&self.namespaces.stored_name(holder))
+        self.stored_in_region(&self.namespaces.stored_name(holder))
+    }
+
+    /// Returns the usage in this region under a stored name. A tenant's usage is the sum over the
+    /// region's engines.
+    pub fn stored_in_region(&self, stored: &Namespace) -> Usage {
+        if !stored.is_whole_tenant() {
+            return self.usage.in_region(stored);
+        }
+        let mut total = Usage::default();
+        for table in self.engines.read().values().filter_map(Weak::upgrade) {
+            total += table.in_region(stored);
+        }
+        total
     }
 
     /// Returns the usage of the dropped generations that still have rows on this node.

@@ -6,8 +6,11 @@
 
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
+
+use crate::model::hlc::WallTime;
 use crate::model::ids::Namespace;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::rows::{RegisterRow, Row};
 use crate::model::workspace::RowSource as _;
@@ -42,11 +45,27 @@ pub(super) fn read(catalog: &dyn Catalog, store: &dyn Store, record: &RecordId) 
 
 /// Loads all of a catalog's records.
 pub(super) fn read_all(catalog: &dyn Catalog, store: &dyn Store) -> Result<(), ReadError> {
+    let records = record_ids(store, &catalog.namespace())?;
+    records.iter().try_for_each(|record| read(catalog, store, record))
+}
+
+/// Lists the records of a system namespace. Reads only the keys of the listing index, because the
+/// index of a restore image has no values.
+pub(crate) fn record_ids(store: &dyn Store, namespace: &Namespace) -> Result<Vec<RecordId>, ReadError> {
+    record_ids_with_prefix(store, namespace, "")
+}
+
+/// Like [`record_ids`], but only for the keys that start with `prefix`.
+pub(super) fn record_ids_with_prefix(
+    store: &dyn Store,
+    namespace: &Namespace,
+    prefix: &str,
+) -> Result<Vec<RecordId>, ReadError> {
     let range = NameKey::range(&Listing {
-        namespace: &catalog.namespace(),
+        namespace,
         record_type: RecordType::Register,
         is_hidden: false,
-        prefix: "",
+        prefix,
         after: None,
     });
     let mut records = Vec::new();
@@ -54,5 +73,15 @@ pub(super) fn read_all(catalog: &dyn Catalog, store: &dyn Store) -> Result<(), R
         records.push(NameKey::decode(key)?.0);
         Ok(ControlFlow::Continue(()))
     })?;
-    records.iter().try_for_each(|record| read(catalog, store, record))
+    Ok(records)
+}
+
+/// Returns the newest value of a system record, or `None` if the record does not exist.
+pub(crate) fn newest_payload(store: &dyn Store, record: &RecordId) -> Result<Option<Bytes>, ReadError> {
+    let partition = SYSTEM_PARTITION;
+    let Some(Row::Register(row)) = (StoredRows { store, partition }).row(&record.clone().row())? else {
+        return Ok(None);
+    };
+    let newest = row.visible(WallTime::default()).next();
+    Ok(newest.map(|(_, content)| content.payload.clone()))
 }

@@ -353,7 +353,7 @@ async fn verify_offline(args: &JobArgs, config: &Path, context: &mut Context) ->
 
 async fn list(config: Option<&Path>, context: &mut Context) -> Result<Outcome, CliError> {
     let list = match config {
-        Some(config) => Backups::read(&ClusterConfig::load(config)?.backups, false).await,
+        Some(config) => Backups::read(&ClusterConfig::load(config)?.backups, |_| false).await,
         None => {
             context
                 .connection
@@ -365,15 +365,12 @@ async fn list(config: Option<&Path>, context: &mut Context) -> Result<Outcome, C
                 .await?
         }
     };
-    let text: Vec<String> = list.backups.iter().map(describe_backup).collect();
-    context.show(
-        &list,
-        &if text.is_empty() {
-            "regions.toml has no [[backup]]".to_owned()
-        } else {
-            text.join("\n\n")
-        },
-    )?;
+    let mut text: Vec<String> = list.backups.iter().map(describe_backup).collect();
+    if text.is_empty() {
+        text.push("regions.toml has no [[backup]]".to_owned());
+    }
+    text.extend(list.warnings.iter().map(|warning| format!("warning: {warning}")));
+    context.show(&list, &text.join("\n\n"))?;
     Ok(Outcome::from(
         list.backups.iter().all(|backup| backup.error.is_none()),
     ))
@@ -395,19 +392,20 @@ fn describe_backup(backup: &Backup) -> String {
     )];
     let mut add =
         |name: &str, value: Option<String>| lines.extend(value.map(|value| format!("  {name:<11} {value}")));
+    add("placement", backup.placement.clone());
     add("error", backup.error.clone());
     add("cluster", backup.cluster.clone());
     add(
         "size",
         backup
-            .error
-            .is_none()
+            .cluster
+            .is_some()
             .then(|| HumanBytes(backup.size_bytes).to_string()),
     );
     add("updated", backup.updated_at.clone());
     add(
         "restorable",
-        (backup.error.is_none() && backup.restorable.is_empty()).then(|| "not yet".to_owned()),
+        (backup.cluster.is_some() && backup.restorable.is_empty()).then(|| "not yet".to_owned()),
     );
     for range in &backup.restorable {
         add("restorable", Some(format!("{} to {}", range.from, range.through)));

@@ -1,12 +1,17 @@
-//! `atoll bucket`: manages buckets, their versioning state and their search index.
+//! `atoll bucket`: manages buckets, their versioning state, search index and access logs.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, json};
 
+use crate::cli::bucket_logging::{self, LoggingArgs};
+use crate::cli::client::s3::Bucket;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
+use crate::cli::lock::BucketLockArgs;
 use crate::cli::object::S3Args;
+use crate::cli::placement::{is_selected, reject_option};
 use crate::model::ids::RegionId;
+use crate::model::placement::{PlacementError, PlacementName};
 
 /// Arguments of `bucket`.
 #[derive(Debug, Args)]
@@ -41,7 +46,7 @@ enum IndexChange {
 // The subcommands that use the S3 API.
 #[derive(Debug, Subcommand)]
 enum S3Command {
-    /// Create a bucket
+    /// Create a bucket; --placement confines it to a set of regions
     Create {
         /// Bucket name: 3 to 63 characters of a-z, 0-9, '-' and '.'
         name: String,
@@ -54,6 +59,10 @@ enum S3Command {
     List,
     /// Delete an empty bucket
     Rm { name: String },
+    /// Show or enable Object Lock, and set the default retention
+    Lock(BucketLockArgs),
+    /// Show, enable or disable the server access logs of a bucket
+    Logging(LoggingArgs),
     /// Show or change the versioning state of a bucket
     Versioning {
         name: String,
@@ -72,24 +81,27 @@ enum VersioningChange {
 
 /// Runs `bucket`.
 pub(crate) async fn run(args: BucketArgs, context: &mut Context) -> Result<Outcome, CliError> {
+    let placement = context.connection.options.placement.take();
+    if !matches!(
+        args.command,
+        BucketCommand::S3(S3Command::Create { .. } | S3Command::List)
+    ) {
+        reject_option(placement)?;
+    }
     let command = match args.command {
         BucketCommand::SearchIndex { name, change } => return search_index(&name, change, context).await,
         BucketCommand::S3(command) => command,
     };
     let s3 = args.s3.client(&context.connection).await?;
     match command {
-        S3Command::Create { name, home_region } => s3.create_bucket(&name, home_region).await?,
-        S3Command::Rm { name } => s3.delete_bucket(&name).await?,
-        S3Command::List => {
-            let buckets = s3.buckets().await?;
-            if context.connection.json {
-                context.output.json(&buckets)?;
-            } else {
-                for bucket in buckets {
-                    context.output.line(&bucket.name)?;
-                }
-            }
+        S3Command::Create { name, home_region } => {
+            let location = location(placement, home_region, context).await?;
+            s3.create_bucket(&name, location.as_deref()).await?;
         }
+        S3Command::Lock(args) => args.run(&s3, context).await?,
+        S3Command::Rm { name } => s3.delete_bucket(&name).await?,
+        S3Command::Logging(args) => bucket_logging::run(args, &s3, context).await?,
+        S3Command::List => list(s3.buckets().await?, placement, context).await?,
         S3Command::Versioning { name, change: None } => {
             let status = s3.versioning(&name).await?;
             let label = status.as_deref().unwrap_or("never").to_lowercase();
@@ -104,6 +116,54 @@ pub(crate) async fn run(args: BucketArgs, context: &mut Context) -> Result<Outco
         }
     }
     Ok(Outcome::Success)
+}
+
+/// Returns the `LocationConstraint` of a new bucket.
+async fn location(
+    placement: Option<PlacementName>,
+    home: Option<RegionId>,
+    context: &Context,
+) -> Result<Option<String>, CliError> {
+    let Some(name) = placement else {
+        return Ok(home.map(|region| region.to_string()));
+    };
+    if home.is_some() {
+        return Err(CliError::Usage(
+            "--home-region cannot be combined with --placement: create the bucket, and then run \
+             `atoll namespace put BUCKET --home-region REGION`"
+                .to_owned(),
+        ));
+    }
+    // The node would accept a region's name, and create a bucket that all regions store.
+    if !name.is_global() && !context.connection.client()?.has_placement(name).await? {
+        return Err(CliError::Input(PlacementError::Unknown(name).to_string()));
+    }
+    Ok(Some(name.to_string()))
+}
+
+async fn list(
+    mut buckets: Vec<Bucket>,
+    filter: Option<PlacementName>,
+    context: &mut Context,
+) -> Result<(), CliError> {
+    let usage = match context.connection.client()?.namespaces().await {
+        Ok(namespaces) => namespaces.usage,
+        // With --s3-endpoint, the native API may be unreachable.
+        Err(_) if filter.is_none() => Vec::new(),
+        Err(error) => return Err(error.into()),
+    };
+    for bucket in &mut buckets {
+        let row = usage.iter().find(|row| row.namespace == bucket.name);
+        bucket.placement = row.and_then(|row| row.placement);
+    }
+    buckets.retain(|bucket| is_selected(bucket.placement, filter));
+    if context.connection.json {
+        return context.output.json(&buckets);
+    }
+    buckets.iter().try_for_each(|bucket| match bucket.placement {
+        Some(placement) => context.output.line(&format!("{}\t{placement}", bucket.name)),
+        None => context.output.line(&bucket.name),
+    })
 }
 
 async fn search_index(

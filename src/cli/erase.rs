@@ -10,7 +10,7 @@ use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::pages::Pages;
 use crate::cli::{args, text};
-use crate::model::erasure::ErasureId;
+use crate::model::erasure::{ErasureId, ErasureIdError};
 use crate::model::ids::{Key, Namespace, Tenant};
 
 /// Interval between progress checks.
@@ -66,7 +66,8 @@ pub(crate) enum EraseCommand {
     /// Show the progress of an erasure in each region; the exit code is 1 while it is pending
     Status {
         /// The erasure ID
-        id: ErasureId,
+        #[arg(value_parser = parse_id)]
+        id: String,
         /// Wait until the erasure is complete
         #[arg(long)]
         wait: bool,
@@ -84,6 +85,12 @@ pub(crate) struct Options {
     /// Return as soon as the erasure has started
     #[arg(long)]
     no_wait: bool,
+}
+
+/// Validates an erasure ID, which may start with the name of a placement.
+fn parse_id(text: &str) -> Result<String, ErasureIdError> {
+    let id = text.split_once('.').map_or(text, |(_, id)| id);
+    id.parse::<ErasureId>().map(|_| text.to_owned())
 }
 
 /// Runs `erase`.
@@ -106,7 +113,7 @@ pub(crate) async fn run(command: EraseCommand, context: &mut Context) -> Result<
             (name + "/", None, None, options)
         }
         EraseCommand::Status { id, wait } => {
-            let erasure = client.erasure(&id.to_string()).await?;
+            let erasure = client.erasure(&id).await?;
             return show(&client, erasure, wait, context).await.map(Outcome::from);
         }
         EraseCommand::List => return list(&client, context).await,

@@ -33,7 +33,7 @@ const LINE_PARTS_BYTES: usize = 256 * 1024;
   atoll export shop --prefix user/42/ --type registers --type maps
   atoll export shop | atoll load - --namespace shop-copy
 
-Prints one JSON object per line for registers, counters, sets, maps and flags. Each sibling of a register has its own line, and a large set or map has several lines. To copy objects, use `atoll object get --recursive`.
+Prints one JSON object per line for registers, counters, bounded counters, sets, maps and flags. Each sibling of a register has its own line, and a large set or map has several lines. To copy objects, use `atoll object get --recursive`.
 
 The export is not a snapshot: it may or may not include a write that happens while it runs.")]
 pub(crate) struct ExportArgs {
@@ -54,6 +54,7 @@ struct Body {
     key: String,
     value: Option<Box<RawValue>>,
     enabled: Option<Box<RawValue>>,
+    floor: Option<i64>,
     value_base64: String,
     content_type: Option<String>,
     expires_at: Option<String>,
@@ -153,19 +154,22 @@ impl Source<'_> {
         };
         match kind {
             RecordKind::Registers => {
-                let response = with_retries(async || client.register_get(record).await).await?;
+                let response = with_retries(async || client.register_get(record, true).await).await?;
                 Ok((register_lines(name, response)?, None))
             }
-            RecordKind::Counters | RecordKind::Flags => {
+            RecordKind::Counters | RecordKind::BoundedCounters | RecordKind::Flags => {
                 let read = async || client.read_expiring::<Body>(kind, record).await;
                 let line = |(body, expires_at): (Body, Option<String>)| {
                     let r#type = if body.enabled.is_some() {
                         LineType::Flag
+                    } else if body.floor.is_some() {
+                        LineType::BoundedCounter
                     } else {
                         LineType::Counter
                     };
                     Line {
                         value: body.enabled.or(body.value),
+                        floor: body.floor,
                         expires_at,
                         ..Line::new(r#type, name)
                     }

@@ -19,6 +19,25 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) async fn run(context: &mut Context) -> Result<Outcome, CliError> {
     let endpoint = context.connection.nodes().swap_remove(0);
     let client = Client::with_timeout(endpoint, &context.connection.options, PAGE_TIMEOUT)?;
+    let mut is_complete = check(&client, context).await?;
+    if context.connection.options.placement.is_none() {
+        for placement in client.placements().await?.1.placements {
+            let (name, region) = (placement.name, client.nodes().await?.1.region);
+            if placement.state(&region) == Some("active") {
+                note(&format!("placement {name}:"));
+                is_complete &= check(&client.in_placement(Some(name)), context).await?;
+            } else {
+                note(&format!(
+                    "skipped placement {name}: run this command in one of its regions"
+                ));
+            }
+        }
+    }
+    Ok(Outcome::from(is_complete))
+}
+
+/// Checks the objects of one engine, and returns whether all their data exists.
+async fn check(client: &Client, context: &mut Context) -> Result<bool, CliError> {
     let bar = ProgressBar::new_spinner();
     if let Ok(style) = ProgressStyle::with_template("{spinner} {human_pos} versions checked, {elapsed}") {
         bar.set_style(style);
@@ -47,7 +66,7 @@ pub(super) async fn run(context: &mut Context) -> Result<Outcome, CliError> {
         text::count(lost),
         text::count(unknown)
     ));
-    Ok(Outcome::from(lost + unknown == 0))
+    Ok(lost + unknown == 0)
 }
 
 /// Formats the name of an object version.

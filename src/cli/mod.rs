@@ -11,6 +11,7 @@ pub(crate) mod client;
 pub(crate) mod client_command;
 pub(crate) mod connection;
 mod encoding;
+mod encryption;
 pub(crate) mod endpoints;
 pub(crate) mod error;
 pub(crate) mod limits;
@@ -25,24 +26,30 @@ mod audit;
 mod backup;
 mod batch;
 mod bucket;
+mod bucket_logging;
 mod config;
 mod conflicts;
 mod consumer;
 mod departure;
 mod digest;
+mod dns;
 mod erase;
 mod export;
+mod handler;
 mod health;
 mod key;
 mod keys;
+mod kms;
 mod link;
 pub(crate) mod load;
+mod lock;
 mod login;
 mod missing_objects;
 mod namespace;
 pub(crate) mod node;
 mod nodes;
 mod object;
+mod placement;
 mod readmit;
 mod records;
 mod recover;
@@ -95,6 +102,9 @@ Exit codes: 0 success; 1 failure, not found or not equal; 2 usage error.";
 pub(crate) enum Command {
     /// Run a single node, for production
     Serve(node::ServeArgs),
+    /// Route clients to the nearest healthy region: run a name server, show its state, drain regions
+    #[command(subcommand)]
+    Dns(dns::DnsCommand),
     /// Create the certificates for a cluster
     #[command(subcommand)]
     Certs(certs::CertsCommand),
@@ -117,6 +127,10 @@ pub(crate) enum ClientCommand {
     /// Configure or list namespaces
     #[command(subcommand)]
     Namespace(namespace::NamespaceCommand),
+    /// Add, list, test and remove merge handlers for custom conflict policies
+    Handler(handler::HandlerArgs),
+    /// Create, list, disable and destroy the keys for S3 server-side encryption (SSE-KMS)
+    Kms(kms::KmsArgs),
     /// Transfer and manage objects or whole directories over S3: put, get, list, stat, rm, cp
     Object(object::ObjectArgs),
     /// Create, list and delete buckets, and configure versioning
@@ -160,12 +174,18 @@ pub(crate) enum ClientCommand {
     /// Show or change the regions of the cluster
     #[command(subcommand)]
     Region(region::RegionCommand),
+    /// Confine namespaces and buckets to a set of regions
+    #[command(subcommand)]
+    Placement(placement::PlacementCommand),
     /// Show, add, drain or remove nodes of the region, or recover from their loss
     #[command(subcommand)]
     Node(nodes::NodeCommand),
     /// Create, manage and revoke access keys
     #[command(subcommand)]
     Key(key::KeyCommand),
+    /// Show the state of encryption at rest, and rotate root keys
+    #[command(subcommand)]
+    Encryption(encryption::EncryptionCommand),
     /// Show or verify a node's audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
@@ -178,11 +198,26 @@ pub(crate) enum ClientCommand {
 
 impl ClientCommand {
     async fn run(self, context: &mut Context) -> Result<Outcome, CliError> {
+        if matches!(
+            self,
+            Self::Record(_)
+                | Self::Batch(_)
+                | Self::Keys(_)
+                | Self::Object(_)
+                | Self::Load(_)
+                | Self::Export(_)
+                | Self::Watch(_)
+                | Self::Placement(_)
+        ) {
+            placement::reject_option(context.connection.options.placement)?;
+        }
         match self {
             Self::Record(command) => command.run(context).await,
             Self::Batch(args) => batch::run(args, context).await,
             Self::Keys(args) => keys::run(args, context).await,
             Self::Namespace(command) => namespace::run(command, context).await,
+            Self::Handler(args) => handler::run(args, context).await,
+            Self::Kms(args) => kms::run(args, context).await,
             Self::Object(args) => object::run(args, context).await,
             Self::Bucket(args) => bucket::run(args, context).await,
             Self::Load(args) => load::run(args, context).await,
@@ -201,8 +236,10 @@ impl ClientCommand {
             Self::Conflicts(args) => conflicts::run(args, context).await,
             Self::Link(command) => link::run(command, context).await,
             Self::Region(command) => region::run(command, context).await,
+            Self::Placement(command) => placement::run(command, context).await,
             Self::Node(command) => nodes::run(command, context).await,
             Self::Key(command) => key::run(command, context).await,
+            Self::Encryption(command) => encryption::run(command, context).await,
             Self::Audit(command) => audit::run(command, context).await,
             Self::Login(args) => login::run(args, context).await,
             Self::Config(command) => config::run(command, context).await,
@@ -238,6 +275,7 @@ impl Command {
     pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
         match self {
             Self::Serve(args) => args.run(),
+            Self::Dns(command) => command.run(connection),
             Self::Certs(command) => match command.run() {
                 Ok(text) => output::print_line(text.trim_end())
                     .map_or_else(|error| error.report(), |()| ExitCode::SUCCESS),

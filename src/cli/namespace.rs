@@ -7,9 +7,11 @@ use crate::cli::args::{self, IdempotencyArgs};
 use crate::cli::client::options::Consistency;
 use crate::cli::client::types::NamespaceUse;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::placement::{is_selected, reject_option};
 use crate::cli::text;
 use crate::model::ids::{NameError, Namespace, RegionId};
+use crate::model::placement::{GLOBAL, PlacementName};
 use crate::model::usage::parse_size;
 
 /// Subcommands of `namespace`.
@@ -58,7 +60,8 @@ pub(crate) struct NamespaceDropArgs {
   atoll namespace put carts --conflict-policy siblings
   atoll namespace put accounts --home-region us-east --default-consistency strong
   atoll namespace put logs --quota-bytes 10GiB --quota-records 1000000
-  atoll namespace put acme/ --quota-bytes 1TiB --rate 1000
+  atoll namespace put patients --placement eu
+  atoll namespace put acme/ --quota-bytes 1TiB --rate 1000 --allowed-placements eu
 
 The last example applies to the whole tenant acme. It requires an access key that does not belong to a tenant.")]
 pub(crate) struct NamespacePutArgs {
@@ -66,7 +69,7 @@ pub(crate) struct NamespacePutArgs {
     #[arg(value_parser = parse_name)]
     namespace: String,
     /// Policy for concurrent writes to a register: lww (last write wins), siblings (keep all) or
-    /// custom:HANDLER
+    /// custom:HANDLER (merge on read; see `atoll handler list`)
     #[arg(long, value_name = "POLICY")]
     conflict_policy: Option<String>,
     /// The region that commits `strong` writes
@@ -97,6 +100,12 @@ pub(crate) struct NamespacePutArgs {
     /// Maximum burst of requests after an idle period [default: the value of --rate]
     #[arg(long, value_name = "COUNT", requires = "rate", value_parser = parse_limit)]
     burst: Option<Value>,
+    /// The placements that a tenant may use, separated by commas; the first is the default
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    allowed_placements: Vec<PlacementName>,
+    /// Let a tenant use any placement
+    #[arg(long, conflicts_with = "allowed_placements")]
+    any_placement: bool,
     /// Fail over to the new home region even though the old one is lost, along with its
     /// unreplicated writes
     ///
@@ -111,7 +120,13 @@ impl NamespacePutArgs {
     fn change(&self) -> Map<String, Value> {
         let home = self.home_region.map(|region| region.to_string());
         let level = self.default_consistency.map(Consistency::as_str);
+        let allowed =
+            (!self.allowed_placements.is_empty()).then(|| serde_json::json!(self.allowed_placements));
         let settings = [
+            (
+                "placements",
+                allowed.or(self.any_placement.then_some(Value::Null)),
+            ),
             ("conflict_policy", self.conflict_policy.clone().map(Value::from)),
             (
                 "home_region",
@@ -158,16 +173,30 @@ fn parse_limit(text: &str) -> Result<Value, String> {
 
 /// Runs `namespace`.
 pub(crate) async fn run(command: NamespaceCommand, context: &mut Context) -> Result<Outcome, CliError> {
+    let placement = context.connection.options.placement.take();
+    if !matches!(command, NamespaceCommand::Put(_) | NamespaceCommand::List) {
+        reject_option(placement)?;
+    }
     let client = context.connection.client()?;
     match command {
         NamespaceCommand::Get { namespace } => print(&client.namespace_get(&namespace).await?, context)?,
         NamespaceCommand::Put(args) => {
-            let configuration = client.namespace_put(&args.namespace, &args.change()).await?;
+            let mut change = args.change();
+            change.extend(placement.map(|name| ("placement".to_owned(), Value::from(name.as_str()))));
+            let configuration = client.namespace_put(&args.namespace, &change).await?;
             print(&configuration, context)?;
         }
         NamespaceCommand::Drop(args) => drop_namespace(args, context).await?,
         NamespaceCommand::List => {
-            let namespaces = client.namespaces().await?;
+            let list = client.namespaces().await?;
+            for name in &list.unreachable_placements {
+                let name = text::escape(name);
+                note(&format!(
+                    "placement {name} is unreachable, so its usage is missing"
+                ));
+            }
+            let mut namespaces = list.usage;
+            namespaces.retain(|row| is_selected(row.placement, placement));
             if context.connection.json {
                 context.output.json(&namespaces)?;
             } else if !namespaces.is_empty() {
@@ -198,7 +227,10 @@ async fn drop_namespace(args: NamespaceDropArgs, context: &mut Context) -> Resul
 }
 
 fn table(namespaces: &[NamespaceUse]) -> String {
-    let mut table = text::table(&["namespace", "records", "bytes", "overhead", "quota"], 1..4);
+    let header = ["namespace", "records", "bytes", "overhead", "quota", "placement"];
+    let columns = header.len() - usize::from(namespaces.iter().all(|row| row.placement.is_none()));
+    let mut table = text::table(&header[..columns], 1..4);
+    let usage = |used: Option<u64>| used.map_or_else(|| "-".to_owned(), text::count);
     for namespace in namespaces {
         let limit = |limit: Option<u64>, unit: &str| Some(format!("{} {unit}", text::count(limit?)));
         let limits = [
@@ -206,13 +238,20 @@ fn table(namespaces: &[NamespaceUse]) -> String {
             limit(namespace.quota_bytes, "bytes"),
         ];
         let limits: Vec<String> = limits.into_iter().flatten().collect();
-        table.add_row([
+        let placement = match &namespace.placement {
+            Some(name) => name.as_str(),
+            None if namespace.namespace.ends_with('/') => "",
+            None => GLOBAL,
+        };
+        let row = [
             namespace.namespace.clone(),
-            text::count(namespace.used_records),
-            text::count(namespace.used_bytes),
+            usage(namespace.used_records),
+            usage(namespace.used_bytes),
             namespace.overhead_bytes.map(text::count).unwrap_or_default(),
             limits.join(", "),
-        ]);
+            placement.to_owned(),
+        ];
+        table.add_row(row.into_iter().take(columns));
     }
     table.trim_fmt()
 }
@@ -249,6 +288,11 @@ mod tests {
     fn only_specified_settings_are_sent() {
         for (arguments, expected) in [
             (vec![], json!({})),
+            (
+                vec!["--allowed-placements", "eu,global"],
+                json!({"placements": ["eu", "global"]}),
+            ),
+            (vec!["--any-placement"], json!({"placements": null})),
             (
                 vec!["--default-consistency", "strong"],
                 json!({"default_consistency": "strong"}),
@@ -288,8 +332,9 @@ mod tests {
     fn table_shows_usage_and_quotas() {
         let namespace = |name: &str, quota_bytes: Option<u64>| NamespaceUse {
             namespace: name.to_owned(),
-            used_records: 1234,
-            used_bytes: 5,
+            placement: None,
+            used_records: Some(1234),
+            used_bytes: Some(5),
             overhead_bytes: quota_bytes.map(|_| 64),
             quota_records: None,
             quota_bytes,
@@ -299,5 +344,10 @@ mod tests {
         let rows: Vec<_> = text.lines().skip(2).map(words).collect();
         assert_eq!(rows[0], ["bank", "1", "234", "5", "64", "1", "000", "bytes"]);
         assert_eq!(rows[1], ["shop", "1", "234", "5"]);
+        let unreachable = serde_json::from_str(r#"{"namespace": "scans", "placement": "eu"}"#).unwrap();
+        assert_eq!(
+            words(table(&[unreachable]).lines().last().unwrap()),
+            ["scans", "-", "-", "eu"]
+        );
     }
 }

@@ -106,12 +106,17 @@ async fn wait(
         }
         let leads = found.map_or(0, |found| found.leads);
         if last_reported.replace((nodes.settled, leads)) != Some((nodes.settled, leads)) {
-            note(&format!(
-                "{name}: {} of {} partitions are settled; this node leads {leads}",
-                nodes.settled, nodes.partitions
-            ));
+            note(&format!("{name}: {}; this node leads {leads}", progress(&nodes)));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn progress(nodes: &Nodes) -> String {
+    let settled = format!("{} of {} partitions are settled", nodes.settled, nodes.partitions);
+    match nodes.unsettled_placements.as_slice() {
+        [] => settled,
+        names => format!("{settled} (waiting for placement {})", names.join(", ")),
     }
 }
 
@@ -133,7 +138,7 @@ fn table(nodes: &Nodes) -> String {
     let settled = if nodes.settled == nodes.partitions {
         "all partitions are settled".to_owned()
     } else {
-        format!("{} of {} partitions are settled", nodes.settled, nodes.partitions)
+        progress(nodes)
     };
     format!(
         "{}\n{}region {}, replication factor {}; {settled}",
@@ -184,6 +189,7 @@ mod tests {
             replication_factor: 3,
             partitions: 64,
             settled: 60,
+            unsettled_placements: Vec::new(),
             nodes: vec![node("eu-1", "active", 64), node("eu-2", "not_added", 0)],
             groups: vec![RegionGroup {
                 first_partition: 1,

@@ -64,10 +64,11 @@ pub(crate) async fn run(args: RecoverArgs, context: &mut Context) -> Result<Outc
     if !args.no_wait {
         wait(&client, &executed).await?;
     }
+    let placed: usize = executed.placements.values().map(|plan| plan.groups.len()).sum();
     let summary = format!(
         "rebuilt {} in region {}; missing data is fetched in the background\nnext, check the data \
          with `atoll digest` and `atoll verify`, and add replacement nodes with `atoll node add`",
-        text::plural(executed.groups.len() as u64, "Raft group"),
+        text::plural((executed.groups.len() + placed) as u64, "Raft group"),
         executed.region
     );
     context.show(&raw, &summary)?;
@@ -125,11 +126,20 @@ fn describe(plan: &Recovery) -> String {
         format!("lost nodes, to be fenced permanently: {}", plan.lost.join(", ")),
         format!("surviving nodes: {}", plan.survivors.join(", ")),
         String::new(),
+        describe_groups(plan),
     ];
+    for (name, placed) in &plan.placements {
+        lines.push(format!("\nplacement {name}:\n{}", describe_groups(placed)));
+    }
+    for error in &plan.placement_errors {
+        lines.push(format!("\nWARNING: not covered by this plan: {error}"));
+    }
+    lines.join("\n")
+}
+
+fn describe_groups(plan: &Recovery) -> String {
     if plan.groups.is_empty() {
-        lines
-            .push("Every Raft group has a quorum, so no group is rebuilt and no writes are lost.".to_owned());
-        return lines.join("\n");
+        return "Every Raft group has a quorum, so no group is rebuilt and no writes are lost.".to_owned();
     }
     let header = [
         "partitions",
@@ -149,7 +159,7 @@ fn describe(plan: &Recovery) -> String {
             Cell::new(group.discarded_entries),
         ]);
     }
-    lines.extend([table.trim_fmt(), String::new()]);
+    let mut lines = vec![table.trim_fmt(), String::new()];
     lines.extend(losses(plan));
     lines.join("\n")
 }
@@ -215,6 +225,8 @@ mod tests {
             groups: vec![group(1, "only_replica"), group(8, "no_replica")],
             reachable_regions: Vec::new(),
             unreachable_regions: Vec::new(),
+            placements: [].into(),
+            placement_errors: Vec::new(),
         };
         let text = describe(&plan);
         assert!(text.contains("eu-1, eu-4  eu-1        only replica"), "{text}");

@@ -15,6 +15,7 @@ use crate::cli::readmit::{self, ReadmitArgs};
 use crate::cli::text;
 use crate::config::ClusterConfig;
 use crate::model::ids::RegionId;
+use crate::model::region_list::Secondary;
 
 /// Interval between progress checks during a membership change.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Subcommands of `region`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RegionCommand {
-    /// List the regions with their state, epoch, incarnation and progress
+    /// List the regions with their state, role, epoch, incarnation and progress
     List,
     /// Add a region, which resyncs and then becomes active; no node needs a restart
     #[command(
@@ -32,6 +33,33 @@ Example:
   atoll region add sa-east --from regions.toml --endpoint http://127.0.0.1:8101"
     )]
     Add(JoinArgs),
+    /// Make a secondary a primary, which executes the writes of its clients
+    #[command(
+        after_help = "If the primary of a two-region cluster is lost, send this command to the secondary with --force."
+    )]
+    Promote {
+        /// Name of the region
+        region: RegionId,
+        /// Do not require a majority of regions; use this only if the unreachable regions are down
+        #[arg(long)]
+        force: bool,
+    },
+    /// Make a region a secondary, which serves reads locally and forwards writes to a primary
+    #[command(
+        after_help = "The region's homes move to a primary. Repeat the command to replace a secondary's settings.
+Example:
+  atoll region demote ap-south --primary eu-west --takeover-after-ms 10000"
+    )]
+    Demote {
+        /// Name of the region
+        region: RegionId,
+        /// The primary to prefer [default: the first available primary in `atoll region list`]
+        #[arg(long, value_name = "REGION")]
+        primary: Option<RegionId>,
+        /// Execute writes locally after this time without an available primary [default: never]
+        #[arg(long, value_name = "MS")]
+        takeover_after_ms: Option<u64>,
+    },
     /// Retire a running region without losing data
     #[command(
         after_help = "The region stops accepting writes, hands over its homes, ships its data and leaves.
@@ -60,7 +88,7 @@ pub(crate) struct JoinArgs {
     /// endpoint's regions.toml]
     #[arg(long = "node", value_name = "NAME=HOST:PORT")]
     nodes: Vec<String>,
-    /// Read the region's nodes from this regions.toml
+    /// Read the region's nodes and role from this regions.toml
     #[arg(long, value_name = "FILE", conflicts_with = "nodes")]
     from: Option<PathBuf>,
     /// Return once the region is joining, without waiting until it is active
@@ -68,7 +96,27 @@ pub(crate) struct JoinArgs {
     pub(super) no_wait: bool,
 }
 
+/// Returns the query parameters for the settings of a secondary.
+fn secondary_query(settings: Secondary) -> Vec<(&'static str, String)> {
+    let primary = settings.primary.map(|primary| ("primary", primary.to_string()));
+    let takeover = settings
+        .takeover_after_ms
+        .map(|ms| ("takeover_after_ms", ms.to_string()));
+    primary.into_iter().chain(takeover).collect()
+}
+
 impl JoinArgs {
+    /// Returns the query parameters for the region's role in the `--from` file.
+    fn role(&self) -> Result<Vec<(&'static str, String)>, CliError> {
+        let Some(path) = &self.from else {
+            return Ok(Vec::new());
+        };
+        let secondary = ClusterConfig::load(path)?.secondaries.get(&self.region).copied();
+        let mut query = secondary.map(secondary_query).unwrap_or_default();
+        query.push(("role", secondary.map_or("primary", |_| "secondary").to_owned()));
+        Ok(query)
+    }
+
     /// Returns the nodes in the format of the API's `nodes` parameter, if any were specified.
     pub(super) fn nodes(&self) -> Result<Option<String>, CliError> {
         let Some(path) = &self.from else {
@@ -86,11 +134,29 @@ pub(crate) async fn run(command: RegionCommand, context: &mut Context) -> Result
     let client = context.connection.client()?;
     match command {
         RegionCommand::List => {}
+        RegionCommand::Promote { region, force } => {
+            client
+                .set_role(region, "promote", &[("force", force.to_string())])
+                .await?;
+        }
+        RegionCommand::Demote {
+            region,
+            primary,
+            takeover_after_ms,
+        } => {
+            let query = secondary_query(Secondary {
+                primary,
+                takeover_after_ms,
+            });
+            client.set_role(region, "demote", &query).await?;
+        }
         RegionCommand::Decommission(args) => return departure::decommission(args, context).await,
         RegionCommand::Evict(args) => return departure::evict(args, context).await,
         RegionCommand::Readmit(args) => return readmit::run(args, context).await,
         RegionCommand::Add(args) => {
-            client.add_region(args.region, args.nodes()?.as_deref()).await?;
+            client
+                .add_region(args.region, args.nodes()?.as_deref(), &args.role()?)
+                .await?;
             if !args.no_wait {
                 wait_until_active(&client, args.region).await?;
             }
@@ -136,9 +202,28 @@ fn progress(region: &Region, partitions: u16) -> String {
     }
 }
 
+fn role(region: &Region) -> String {
+    let settings = Secondary {
+        primary: region.primary.as_ref().and_then(|primary| primary.parse().ok()),
+        takeover_after_ms: region.takeover_after_ms,
+    };
+    match region.role.as_str() {
+        "secondary" => settings.to_string(),
+        other => other.to_owned(),
+    }
+}
+
 fn table(list: &Regions) -> String {
     let mut table = text::table(
-        &["region", "state", "nodes", "epoch", "incarnation", "progress"],
+        &[
+            "region",
+            "state",
+            "nodes",
+            "epoch",
+            "incarnation",
+            "progress",
+            "role",
+        ],
         2..5,
     );
     table.load_preset(presets::NOTHING);
@@ -151,12 +236,17 @@ fn table(list: &Regions) -> String {
             optional(region.epoch),
             optional(region.incarnation),
             progress(region, list.partitions),
+            role(region),
         ]);
     }
     let voters = list.regions.iter().filter(|region| region.voter).count();
     let (epoch, majority) = (list.epoch, voters / 2 + 1);
+    let takeover = match list.taken_over {
+        true => "\nthis secondary has taken over writes until a primary is ready",
+        false => "",
+    };
     format!(
-        "{}\nepoch {epoch}; a global quorum is {majority} of {voters} regions",
+        "{}\nepoch {epoch}; a global quorum is {majority} of {voters} regions{takeover}",
         table.trim_fmt()
     )
 }

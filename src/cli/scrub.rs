@@ -11,7 +11,7 @@ use crate::api::v1::cluster::scrub::Scrub;
 use crate::cli::client::{Client, WithRawJson};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::survey::{self, SurveyResult, SurveyTarget};
 use crate::cli::text;
 
@@ -56,7 +56,15 @@ type Report = SurveyResult<WithRawJson<Scrub>>;
 
 /// Runs `scrub`.
 pub(crate) async fn run(args: ScrubArgs, context: &mut Context) -> Result<Outcome, CliError> {
-    let nodes = survey::prepare(&args.survey, context)?;
+    let nodes = survey::prepare(&args.survey, context).await?;
+    if context.connection.options.placement.is_none() {
+        for placement in survey::placements(&nodes).await.unwrap_or_default() {
+            let name = placement.name;
+            note(&format!(
+                "placement {name} is scrubbed separately: add --placement {name}"
+            ));
+        }
+    }
     let reports = match args.now {
         true => scrub_now(&nodes, None).await,
         false => fetch_reports(&nodes).await,
@@ -66,7 +74,7 @@ pub(crate) async fn run(args: ScrubArgs, context: &mut Context) -> Result<Outcom
 
 /// Runs `repair`.
 pub(crate) async fn repair(args: RepairArgs, context: &mut Context) -> Result<Outcome, CliError> {
-    let nodes = survey::prepare(&args.survey, context)?;
+    let nodes = survey::prepare(&args.survey, context).await?;
     show(&scrub_now(&nodes, Some(&args.from)).await, true, context)
 }
 

@@ -6,10 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_ok};
 use serde_json::{Value, json};
 
 use crate::api::v1::cluster::digest::Digest;
+use crate::api::v1::cluster::placements::Placement;
 use crate::api::v1::cluster::scrub::Scrub;
 use crate::api::v1::cluster::workers::Workers;
 use crate::cli::client::cluster::NodeStatus;
@@ -19,6 +20,7 @@ use crate::cli::client_command::Context;
 use crate::cli::endpoints::{Endpoint, SurveyArgs};
 use crate::cli::error::CliError;
 use crate::cli::{limits, text};
+use crate::model::placement::PlacementError;
 
 /// A node to query, with an HTTP client that is reused for repeated queries.
 pub(crate) struct SurveyTarget {
@@ -112,8 +114,48 @@ pub(crate) fn failure_line(name: &str, error: &ClientError) -> String {
     )
 }
 
+/// Returns the nodes to query, which `--placement` can restrict.
+pub(crate) async fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyTarget>, CliError> {
+    let nodes = connect(args, context)?;
+    let Some(name) = context
+        .connection
+        .options
+        .placement
+        .filter(|name| !name.is_global())
+    else {
+        return Ok(nodes);
+    };
+    let placements = placements(&nodes).await?;
+    let placement = placements.iter().find(|placement| placement.name == name);
+    let unknown = || CliError::Input(PlacementError::Unknown(name).to_string());
+    Ok(within(&nodes, placement.ok_or_else(unknown)?))
+}
+
+/// Returns the placements from the first node that responds. `nodes` must not be empty.
+pub(crate) async fn placements(nodes: &[SurveyTarget]) -> Result<Vec<Placement>, ClientError> {
+    let ((_, list), _) = select_ok(nodes.iter().map(|node| Box::pin(node.client.placements()))).await?;
+    Ok(list.placements)
+}
+
+/// Returns targets that query a placement. Nodes of other regions would only forward the query, so
+/// they are omitted unless no node would remain.
+pub(crate) fn within(nodes: &[SurveyTarget], placement: &Placement) -> Vec<SurveyTarget> {
+    let is_serving = |region: &String| placement.state(region) == Some("active");
+    let may_serve = |node: &SurveyTarget| node.endpoint.region.as_ref().is_none_or(is_serving);
+    let has_member = nodes.iter().any(may_serve);
+    let selected = nodes.iter().filter(|node| !has_member || may_serve(node));
+    let target = |node: &SurveyTarget| SurveyTarget {
+        endpoint: Endpoint {
+            region: node.endpoint.region.clone().filter(is_serving),
+            url: node.endpoint.url.clone(),
+        },
+        client: node.client.in_placement(Some(placement.name)),
+    };
+    selected.map(target).collect()
+}
+
 /// Creates a client for each endpoint.
-pub(crate) fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyTarget>, CliError> {
+fn connect(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyTarget>, CliError> {
     let options = &context.connection.options;
     let options = RequestOptions {
         timeout_ms: options.timeout_ms.min(limits::SURVEY_NODE_TIMEOUT_MS),

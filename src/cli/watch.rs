@@ -34,7 +34,7 @@ pub(crate) struct WatchArgs {
     #[arg(long)]
     prefix: Option<String>,
     /// Show only records of this type
-    #[arg(long, value_parser = ["register", "counter", "set", "map", "flag", "object"])]
+    #[arg(long, value_parser = ["register", "counter", "set", "map", "flag", "bounded_counter", "object"])]
     r#type: Option<String>,
     /// Start from `now`, a `snapshot` of all records, a UTC time, or a duration ago such as `10m`
     #[arg(long, value_name = "START", default_value = "now", value_parser = args::absolute_time)]

@@ -59,6 +59,7 @@ impl ClusterConfig {
             ("the S3 address", before.s3_listen != after.s3_listen),
             ("[https]", self.https != next.https),
             ("[storage]", self.storage != next.storage),
+            ("[encryption]", self.encryption != next.encryption),
         ] {
             if is_changed {
                 return Err(ChangeError::NeedsRestart(setting));

@@ -17,7 +17,7 @@ use crate::config::error::{ConfigError, FieldError};
 use crate::config::options::DAY_MS;
 use crate::config::source::Source;
 use crate::config::types::RegionConfig;
-use crate::model::ids::{BackupName, Namespace, RegionId, SinkName};
+use crate::model::ids::{BackupName, Namespace, PlacementName, RegionId, SinkName};
 
 /// The place where a backup is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Display)]
@@ -71,6 +71,8 @@ pub struct BackupConfig {
     pub target: BackupTarget,
     /// The region that writes the backup, or `None` if the backup is only a source for restores.
     pub region: Option<RegionId>,
+    /// The placement whose data is backed up, or `None` for the data that all regions store.
+    pub placement: Option<PlacementName>,
     /// Interval at which new changes are archived.
     pub interval: Duration,
     /// Interval between base snapshots of each partition.
@@ -85,6 +87,7 @@ pub(super) struct RawBackup {
     name: Spanned<String>,
     target: Spanned<String>,
     region: Option<Spanned<String>>,
+    placement: Option<Spanned<String>>,
     #[serde(default)]
     read_only: bool,
     key_file: Option<PathBuf>,
@@ -221,11 +224,16 @@ impl Source<'_> {
         &self,
         tables: &[RawBackup],
         regions: &[RegionConfig],
+        is_encrypted: bool,
     ) -> Result<Vec<BackupConfig>, ConfigError> {
         let (mut names, mut backups) = (BTreeMap::new(), Vec::<BackupConfig>::new());
         for raw in tables {
             self.check_unique("backup.name", "backup", &raw.name, &mut names)?;
             let backup = self.backup(raw, regions)?;
+            if is_encrypted && !raw.read_only && raw.key_file.is_none() {
+                let reason = "[encryption] requires encrypted backups: set key_file, and use a new target";
+                return Err(self.invalid("backup.key_file", &raw.name, reason));
+            }
             let place =
                 |backup: &BackupConfig| (backup.target.location.clone(), backup.target.s3_endpoint.clone());
             if backups.iter().any(|other| place(other) == place(&backup)) {
@@ -241,6 +249,13 @@ impl Source<'_> {
         if !raw.read_only && regions.iter().all(|listed| Some(listed.id) != region) {
             let reason = "set it to the region in this file that writes the backup, or set read_only = true";
             return Err(self.invalid("backup.region", raw.region.as_ref().unwrap_or(&raw.name), reason));
+        }
+        let placement: Option<PlacementName> = self.optional("backup.placement", raw.placement.as_ref())?;
+        if let Some(name) = &raw.placement
+            && regions.iter().any(|listed| listed.id.as_str() == name.get_ref())
+        {
+            let reason = "it names a region: use a name from `atoll placement list`";
+            return Err(self.invalid("backup.placement", name, reason));
         }
         if let Some(endpoint) = &raw.s3_endpoint
             && protocol_of(endpoint.get_ref()) != Ok(SinkProtocol::Webhook)
@@ -266,6 +281,7 @@ impl Source<'_> {
                 ca_file: raw.ca_file.clone(),
             },
             region: region.filter(|_| !raw.read_only),
+            placement: placement.filter(|name| !name.is_global()),
             interval: duration("backup.interval_ms", &raw.interval_ms, 30_000)?,
             snapshot_interval: duration("backup.snapshot_interval_ms", &raw.snapshot_interval_ms, DAY_MS)?,
             retention: duration("backup.retention_ms", &raw.retention_ms, 7 * DAY_MS)?,
@@ -323,6 +339,14 @@ mod tests {
                 "backup.region",
             ),
             ("backup = [{name = 'b', target = '/b'}]", "read_only"),
+            (
+                "backup = [{name = 'b', target = '/b', region = 'us', placement = 'us'}]",
+                "names a region",
+            ),
+            (
+                "backup = [{name = 'b', target = '/b', region = 'us', placement = 'E U'}]",
+                "backup.placement",
+            ),
             (
                 "backup = [{name = 'b', target = 's3://b', region = 'us', s3_endpoint = 'minio:9000'}]",
                 "https://",

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use super::host_port::{HostPort, HostPortError};
 use crate::model::consensus::factor::FactorError;
+use crate::model::hubs::HubError;
 use crate::model::ids::{NameError, NodeId, RegionId};
 use crate::model::limits;
 
@@ -114,6 +115,8 @@ pub enum FieldError {
     },
     #[error(transparent)]
     Factor(#[from] FactorError),
+    #[error(transparent)]
+    Hubs(HubError),
     #[error(
         "specify two regions: between = [\"A\", \"B\"] for both directions, or from = \"A\" and \
          to = \"B\" for one"

@@ -17,14 +17,19 @@
 
 pub mod changes;
 mod destinations;
+pub mod dns;
+mod encryption;
 pub mod error;
 pub mod host_port;
+mod hubs;
 pub mod link;
 mod nodes;
 pub mod oidc;
 pub mod options;
 mod parse;
 mod parse_links;
+mod parse_roles;
+mod placement;
 mod raw;
 mod source;
 pub mod types;
@@ -39,6 +44,7 @@ mod validation_test;
 pub use destinations::{
     BackupConfig, BackupLocation, BackupTarget, Delivery, SaslMechanism, SinkConfig, SinkProtocol,
 };
+pub use encryption::{EncryptionConfig, RootKeyConfig, VaultConfig};
 pub use error::{ConfigError, FieldError};
 pub use host_port::HostPort;
 pub use link::{Direction, LinkShape};

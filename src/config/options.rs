@@ -306,6 +306,15 @@ pub struct ObjectsOptions {
     /// them time to fetch the data. In a multi-node region, an upload must finish within half of
     /// this period.
     pub garbage_grace: Duration,
+    /// `lifecycle_interval_ms`, default 3,600,000 (one hour), 1,000 to 86,400,000 (one day):
+    /// interval between the scans that apply bucket lifecycle rules.
+    pub lifecycle_interval: Duration,
+    /// `access_log_interval_ms`, default 60,000, 100 to 3,600,000: time for which a node collects
+    /// access log records before it writes them to the target bucket.
+    pub access_log_interval: Duration,
+    /// `access_log_bytes`, default 1,048,576, 1,024 to 4,194,304: size at which a log object is
+    /// written before the interval has passed.
+    pub access_log_bytes: usize,
 }
 
 impl Default for ObjectsOptions {
@@ -315,6 +324,9 @@ impl Default for ObjectsOptions {
             global_names: false,
             acls: false,
             garbage_grace: Duration::from_millis(DAY_MS),
+            lifecycle_interval: Duration::from_millis(limits::LIFECYCLE_INTERVAL_MS),
+            access_log_interval: Duration::from_secs(60),
+            access_log_bytes: 1 << 20,
         }
     }
 }

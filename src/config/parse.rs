@@ -84,6 +84,7 @@ struct FirstUses {
 impl Source<'_> {
     fn cluster(&self, raw: &RawCluster) -> Result<ClusterConfig, ConfigError> {
         let regions = self.regions(&raw.region)?;
+        let encryption = raw.encryption.as_ref().map(|table| self.encryption(table));
         Ok(ClusterConfig {
             cluster: self.text_field("cluster", &raw.cluster)?,
             partitions: self.partitions(raw.partitions.as_ref())?,
@@ -93,14 +94,18 @@ impl Source<'_> {
             http: self.table("http", &raw.http, HttpOptions::read)?,
             https: raw.https.clone(),
             proxy: raw.proxy.clone(),
+            hubs: self.hubs(&raw.region, &regions)?,
             links: self.links(&raw.link, &regions)?,
             health: self.table("health", &raw.health, read_health)?,
             auth: self.auth(&raw.auth)?,
             audit: self.audit(&raw.audit)?,
             objects: self.objects(&raw.objects)?,
-            backups: self.backups(&raw.backup, &regions)?,
+            backups: self.backups(&raw.backup, &regions, raw.encryption.is_some())?,
             sinks: self.sinks(&raw.sink)?,
             oidc: self.providers(&raw.oidc)?,
+            dns: raw.dns.as_ref().map(|dns| self.dns(dns, &regions)).transpose()?,
+            encryption: encryption.transpose()?,
+            secondaries: self.secondaries(&raw.region, &regions)?,
             regions,
         })
     }
@@ -153,13 +158,31 @@ impl Source<'_> {
             let invalid = || FieldError::Domain(raw.get_ref().clone());
             domain.ok_or_else(|| self.field_error("objects.domain", raw.span(), invalid()))
         });
+        let interval = raw.lifecycle_interval_ms.as_ref();
+        let lifecycle_ms = self.number(
+            "objects.lifecycle_interval_ms",
+            interval,
+            1000..=DAY_MS,
+            limits::LIFECYCLE_INTERVAL_MS,
+        )?;
         let grace = raw.garbage_grace_ms.as_ref();
         let grace_ms = self.number("objects.garbage_grace_ms", grace, 600_000..=30 * DAY_MS, DAY_MS)?;
+        let (interval, bytes) = (raw.access_log_interval_ms.as_ref(), raw.access_log_bytes.as_ref());
+        let interval_ms = self.number(
+            "objects.access_log_interval_ms",
+            interval,
+            100..=3_600_000,
+            60_000,
+        )?;
+        let bytes = self.number("objects.access_log_bytes", bytes, 1024..=4 << 20, 1 << 20)?;
         Ok(ObjectsOptions {
             domain: domain.transpose()?,
             global_names: raw.global_names,
             acls: raw.acls,
             garbage_grace: Duration::from_millis(grace_ms),
+            lifecycle_interval: Duration::from_millis(lifecycle_ms),
+            access_log_interval: Duration::from_millis(interval_ms),
+            access_log_bytes: bytes as usize,
         })
     }
 
@@ -193,6 +216,7 @@ impl Source<'_> {
             id: raw_id,
             replication_factor: raw_factor,
             node: raw_nodes,
+            ..
         } = raw.get_ref();
         let id = self.text_field("region.id", raw_id)?;
         self.check_unique("region.id", "region", raw_id, &mut seen.regions)?;

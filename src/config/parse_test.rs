@@ -60,7 +60,7 @@ fn the_options_commented_out_in_the_shipped_file_are_the_defaults() {
         .filter(|line| line.starts_with('[') || line.contains(" = "))
         .map(|l| format!("{l}\n"))
         .collect();
-    assert_eq!(tables.lines().filter(|line| line.contains(" = ")).count(), 47);
+    assert_eq!(tables.lines().filter(|line| line.contains(" = ")).count(), 50);
     let mut config = ClusterConfig::parse("regions.toml", &format!("{MINIMAL}{tables}")).unwrap();
     // The presence of the table enables HTTPS.
     assert_eq!(config.https.take(), Some(HttpsOptions::default()));
@@ -127,6 +127,7 @@ fn every_option_is_read() {
         domain = 'S3.example.org'
         global_names = true
         acls = true
+        lifecycle_interval_ms = 1000
         garbage_grace_ms = 600_000",
         minimal_with(
             "http = \"127.0.0.1:8101\"",
@@ -188,6 +189,8 @@ fn every_option_is_read() {
         global_names: true,
         acls: true,
         garbage_grace: Duration::from_secs(600),
+        lifecycle_interval: Duration::from_secs(1),
+        ..ObjectsOptions::default()
     };
     assert_eq!(config.objects, objects);
     let node = config.single_node(&"us-east".parse().unwrap()).unwrap();

@@ -7,6 +7,8 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use crate::config::destinations::{RawBackup, RawSink};
+use crate::config::dns::RawDns;
+use crate::config::encryption::RawEncryption;
 use crate::config::oidc::RawOidc;
 
 use super::link::{Bandwidth, Milliseconds, Percent};
@@ -50,6 +52,8 @@ pub(super) struct RawCluster {
     pub(super) sink: Vec<RawSink>,
     #[serde(default)]
     pub(super) oidc: Vec<RawOidc>,
+    pub(super) dns: Option<RawDns>,
+    pub(super) encryption: Option<Spanned<RawEncryption>>,
 }
 
 /// Unvalidated contents of the `[auth]` table.
@@ -81,6 +85,9 @@ pub(super) struct RawObjects {
     #[serde(default)]
     pub(super) acls: bool,
     pub(super) garbage_grace_ms: Option<Spanned<i64>>,
+    pub(super) lifecycle_interval_ms: Option<Spanned<i64>>,
+    pub(super) access_log_interval_ms: Option<Spanned<i64>>,
+    pub(super) access_log_bytes: Option<Spanned<i64>>,
 }
 
 /// Unvalidated contents of a `[[region]]` entry.
@@ -89,6 +96,10 @@ pub(super) struct RawObjects {
 pub(super) struct RawRegion {
     pub(super) id: Spanned<String>,
     pub(super) replication_factor: Option<Spanned<i64>>,
+    pub(super) hubs: Option<Spanned<Vec<Spanned<String>>>>,
+    pub(super) role: Option<Spanned<String>>,
+    pub(super) primary: Option<Spanned<String>>,
+    pub(super) takeover_after_ms: Option<Spanned<i64>>,
     /// The `[[region.node]]` entries. Defaults to empty, so that a missing list and an empty list
     /// produce the same error.
     #[serde(default)]

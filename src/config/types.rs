@@ -15,10 +15,14 @@ use super::options::{
     ReplicationOptions, StorageOptions,
 };
 use crate::config::destinations::{BackupConfig, SinkConfig};
+use crate::config::dns::DnsConfig;
+use crate::config::encryption::EncryptionConfig;
 use crate::config::oidc::OidcConfig;
 use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::health::HealthThresholds;
+use crate::model::hubs::HubLayout;
 use crate::model::ids::{ClusterName, NodeId, PartitionCount, RegionId, Zone};
+use crate::model::region_list::Secondary;
 
 /// The contents of `regions.toml`. Created only by [`ClusterConfig::parse`] and
 /// [`ClusterConfig::load`].
@@ -52,6 +56,13 @@ pub struct ClusterConfig {
     pub backups: Vec<BackupConfig>,
     pub sinks: Vec<SinkConfig>,
     pub oidc: Vec<OidcConfig>,
+    /// The `hubs` options of the regions.
+    pub hubs: HubLayout,
+    pub dns: Option<DnsConfig>,
+    /// Root key settings from the `[encryption]` table, or `None` to store plaintext.
+    pub encryption: Option<EncryptionConfig>,
+    /// The regions that start as secondaries. The cluster's region list takes precedence.
+    pub secondaries: BTreeMap<RegionId, Secondary>,
     /// The cluster's regions, never empty. The field is private so that lookups can rely on the
     /// parser's validation.
     pub(super) regions: Vec<RegionConfig>,

@@ -18,7 +18,7 @@ use crate::model::errors::RegionError;
 use crate::model::ids::{RegionId, Tenant};
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::rate_limit::RateLimit;
 use crate::model::rows::RegisterRow;
 use crate::model::session::SessionToken;

@@ -1,4 +1,4 @@
-//! Replicates the last line of this node's audit log as an `_iam` record, so that truncation of the
+//! Replicates the head of this node's audit log as an `_iam` record, so that truncation of the
 //! log files can be detected.
 
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::model::errors::RegionError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::rows::{RegisterRow, Row};
 use crate::model::workspace::RowSource as _;
@@ -36,7 +36,7 @@ pub(crate) struct AuditHeads {
 }
 
 impl AuditHeads {
-    /// Returns the last published audit log line of every node, as replicated to this node.
+    /// Returns the last published audit log head of every node, as replicated to this node.
     pub(crate) async fn list(&self) -> Result<Vec<String>, RegionError> {
         let partition = SYSTEM_PARTITION;
         // On failure, fall back to the local state.
@@ -106,7 +106,7 @@ impl AuditHeads {
     }
 }
 
-/// Publishes the last audit log line once a minute if it has changed.
+/// Publishes the audit log head once a minute if it has changed.
 struct Publisher {
     heads: Arc<AuditHeads>,
     log: Arc<AuditLog>,

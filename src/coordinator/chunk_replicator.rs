@@ -131,6 +131,12 @@ impl ChunkReplicator {
         sources
     }
 
+    /// Returns whether `source` is reached through a hub.
+    pub(crate) fn is_behind_hub(&self, source: &ChunkSource) -> bool {
+        let (layout, local) = (&self.peers.routing.layout, self.identity.region);
+        matches!(source, ChunkSource::Link(link) if !layout.are_neighbors(local, link.peer().region))
+    }
+
     /// Returns every other node of the cluster, grouped by region with the local region first. A
     /// disconnected node has no source. Omits disconnected nodes that are not members of this region.
     pub(crate) fn all_sources(&self) -> Vec<Vec<(NodeId, Option<ChunkSource>)>> {

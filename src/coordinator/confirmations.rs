@@ -15,7 +15,7 @@ use crate::coordinator::sessions::Sessions;
 use crate::model::ids::RegionId;
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::session::SessionToken;
 use crate::partition::PartitionHandle;
 use crate::peers::query;

@@ -11,7 +11,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::{Execution, POLL_INTERVAL};
 use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::home_claims::{Home, HomeClaim, HomeClaims};
-use crate::coordinator::regions::{RegionRoute, Regions};
+use crate::coordinator::regions::{RegionRoute, Regions, is_client_request};
 use crate::coordinator::replicas::{Replicas, ResyncPending};
 use crate::coordinator::response::QueryOutput;
 use crate::coordinator::sessions::Sessions;
@@ -19,7 +19,7 @@ use crate::coordinator::staleness::Staleness;
 use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::RegionId;
 use crate::model::partition_set::PartitionScope;
-use crate::model::request::Action;
+use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::region::WriteRequirement;
@@ -30,6 +30,9 @@ use crate::topology::local_replica::LocalReplica;
 /// Maximum wait for the changes covered by a session token. After this time, the request is
 /// forwarded to another region if it allows remote execution.
 const FALLBACK_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Maximum wait for a region that can execute a write. Allows for a leader election.
+const WRITABLE_REGION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The routing decision for a request.
 pub(super) enum RoutingDecision<'a> {
@@ -46,6 +49,8 @@ pub(super) enum Target {
     /// The only region that may execute the request: either the namespace's home region or the
     /// region that owns a multipart upload.
     Authority(RegionRoute),
+    /// A primary, for a write that a client sent to this secondary.
+    Primary(RegionId),
     /// The node in this region that leads the write's partition. The forwarding node has already
     /// waited for the changes covered by the session token.
     Leader,
@@ -89,14 +94,12 @@ impl Guarantees {
 
     /// Routes a request. If it runs on this node, waits until its consistency requirements are met.
     async fn route<'a>(&'a self, execution: &'a Execution<'a>) -> Result<RoutingDecision<'a>, RegionError> {
-        let (request, scope) = (execution.request, execution.scope);
-        let namespaces = &self.namespaces;
+        let (request, scope, namespaces) = (execution.request, execution.scope, &self.namespaces);
         let to_region = |route| Ok(RoutingDecision::Forward(Target::Region(route)));
         let to_authority = |route| Ok(RoutingDecision::Forward(Target::Authority(route)));
         loop {
-            let list = self.regions.peers.list();
             self.regions.check_has_not_left(request)?;
-            let owner = request.region.map(|region| list.heir(region));
+            let owner = request.region.map(|id| self.regions.peers.list().heir(id));
             let other = owner.filter(|other| *other != self.identity.region);
             // Check for a resync first, because the namespace configuration itself may still be
             // missing.
@@ -109,11 +112,15 @@ impl Guarantees {
             }
             // Strong requests go to the home region, as do writes to namespaces in home-write mode.
             // Data that belongs to one region is read where it is written.
-            let follows_writes = request.is_write() || request.region.is_some();
+            let follows_writes = (request.is_write() && !request.is_pin()) || request.region.is_some();
             let is_for_home = execution.level == Some(Consistency::Strong)
                 || (follows_writes && namespaces.read(&request.namespace, |config| config.writes_at_home));
             let mut home = None;
-            if is_for_home {
+            if request.moves_rights() {
+                if let Some(route) = self.regions.reclaim_route(request)? {
+                    return to_authority(route);
+                }
+            } else if is_for_home {
                 match Box::pin(self.home_claims.enter_home(execution)).await? {
                     Home::Local(at_home) => home = Some(at_home),
                     Home::Remote(region) => {
@@ -123,6 +130,11 @@ impl Guarantees {
             } else if let Some(other) = other {
                 let route = RegionRoute::new(other, "which owns the multipart upload");
                 return to_authority(route.with_advice("try again, or restart the upload in another region"));
+            } else if self.needs_primary(request) {
+                match Box::pin(self.select_primary(execution)).await? {
+                    Some(primary) => return Ok(RoutingDecision::Forward(Target::Primary(primary))),
+                    None => continue,
+                }
             }
             let Some(replica_generation) = self.replicas.replica_generation(scope) else {
                 if self.replicas.pending_resync(scope).is_some() {
@@ -133,24 +145,45 @@ impl Guarantees {
                     None => Ok(RoutingDecision::Forward(Target::Nodes)),
                 };
             };
-            let mut guard = Guard {
-                guarantees: self,
-                execution,
-                home,
-                replica_generation,
-                staleness: None,
-            };
+            let mut guard = Guard::new(self, execution, home, replica_generation);
             match guard.wait().await {
                 Ok(None) if !request.is_write() => return Ok(RoutingDecision::Local(guard)),
                 Ok(None) => return guard.route_to_leader(),
                 Ok(Some(region)) => {
-                    let description = "a region that has the session's changes";
-                    return to_region(RegionRoute::new(region, description));
+                    return to_region(RegionRoute::new(region, "which has the session's changes"));
                 }
                 Err(_) if guard.has_lost_replica()? => sleep(POLL_INTERVAL).await,
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Returns whether this node must forward the request because its region is a secondary. Only
+    /// the node that received a write from a client decides this, so outdated roles cannot cause a
+    /// forwarding loop.
+    fn needs_primary(&self, request: &Request) -> bool {
+        request.is_write()
+            && self.regions.peers.forwards_writes()
+            && request.region.is_none()
+            && request.origin.is_client()
+            && is_client_request(request)
+    }
+
+    /// Returns the primary for a write, or `None` after a delay if routing should be repeated.
+    async fn select_primary(&self, execution: &Execution<'_>) -> Result<Option<RegionId>, RegionError> {
+        let (local, peers) = (self.identity.region, &self.regions.peers);
+        let primary = peers.available_primary(local, execution.scope.single_partition());
+        if primary.is_some() {
+            return Ok(primary);
+        }
+        if !may_wait_for_region(execution) {
+            return Err(RegionError::unavailable(format!(
+                "{local} is a secondary and no primary is available: nothing was changed; try again, \
+                 or run `atoll region promote {local}` if the primaries are lost"
+            )));
+        }
+        sleep(POLL_INTERVAL).await;
+        Ok(None)
     }
 
     /// Waits for the resync of the request's partitions, or returns a region that can serve the
@@ -172,19 +205,41 @@ impl Guarantees {
                 return Ok(None);
             };
             let remaining = execution.remaining();
-            if remaining.is_zero() || (execution.request.origin.region.is_some() && fallback.is_some()) {
+            // A partition cannot pin an idempotency key before its resync. If such a write were
+            // forwarded, a retry after the resync would be applied again.
+            let request = execution.request;
+            let needs_pin = matches!(&request.action, Action::Write(write) if write.needs_deduplication());
+            let is_stuck = request.origin.region.is_some() || (needs_pin && !may_wait_for_region(execution));
+            if remaining.is_zero() || (is_stuck && fallback.is_some()) {
                 let region = self.identity.region;
                 return Err(RegionError::unavailable(format!(
                     "{region} cannot serve requests yet and nothing was changed: {reason}; try \
                      another region"
                 )));
             }
-            if fallback.is_some() {
-                return Ok(fallback);
+            if let Some(source) = fallback.filter(|_| !needs_pin) {
+                let peers = &self.regions.peers;
+                let partition = request.is_write().then(|| scope.single_partition());
+                let primary = partition.and_then(|partition| peers.available_primary(source, partition));
+                return Ok(primary.or(fallback));
             }
             sleep(POLL_INTERVAL.min(remaining)).await;
         }
     }
+}
+
+/// Returns whether a request reads the usage of its namespace and must observe every write that
+/// the region has applied.
+fn is_emptiness_check(request: &Request) -> bool {
+    matches!(request.action, Action::Read(Query::Namespaces(_)))
+        && request.consistency == Some(Consistency::LocalQuorum)
+        && !request.namespace.is_system()
+}
+
+/// Returns whether a write may keep waiting for a region that can execute it. The wait ends early,
+/// so that the client receives a definite rejection and has time to use another region.
+fn may_wait_for_region(execution: &Execution<'_>) -> bool {
+    execution.started_at.elapsed() < WRITABLE_REGION_TIMEOUT.min(execution.request.timeout / 2)
 }
 
 /// Tracks a request's consistency guarantees while the request runs on this node.
@@ -201,6 +256,21 @@ pub(super) struct Guard<'a> {
 }
 
 impl<'a> Guard<'a> {
+    fn new(
+        guarantees: &'a Guarantees,
+        execution: &'a Execution<'a>,
+        home: Option<HomeClaim>,
+        replica_generation: u64,
+    ) -> Self {
+        Self {
+            guarantees,
+            execution,
+            home,
+            replica_generation,
+            staleness: None,
+        }
+    }
+
     /// Routes a write to its partition leader. This node has already waited for the write's
     /// consistency requirements, so the leader can execute the write immediately.
     fn route_to_leader(self) -> Result<RoutingDecision<'a>, RegionError> {
@@ -233,7 +303,7 @@ impl<'a> Guard<'a> {
         if request.is_read() && skips_read_index && !guarantees.groups.is_single_node() {
             Box::pin(guarantees.replicas.wait_for_forwarded_writes(execution)).await;
         }
-        if !request.accesses_records() {
+        if !request.accesses_records() && !is_emptiness_check(request) {
             return Ok(None);
         }
         if !request.session.is_empty() {
@@ -249,8 +319,9 @@ impl<'a> Guard<'a> {
             if guarantees.local_replica.delays_writes(scope.single_partition()) {
                 Box::pin(self.wait_for_recovery()).await?;
             }
-            // The condition must see every write that was acknowledged at `global_quorum`.
-            if transaction.is_conditional()
+            // The condition must see every write that was acknowledged at `global_quorum`, and a
+            // removal must see every lock that a previous home region acknowledged.
+            if (transaction.is_conditional() || guarantees.namespaces.is_lock_decision(request))
                 && guarantees.global_quorum.needs_majority(request, execution.level)
             {
                 self.catch_up_with_majority().await?;

@@ -21,7 +21,7 @@ use crate::coordinator::membership::Membership;
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::object::ChunkId;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::region_list::{
     Epoch, FinalChanges, MemberState, NodeAddress, RegionList, RegionListError, RegionVectors,
 };
@@ -29,6 +29,7 @@ use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
+use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
 use crate::topology::signal::Subscription;
@@ -63,6 +64,7 @@ pub(crate) struct DepartureView {
 pub(crate) struct Departures {
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) local_replica: Arc<LocalReplica>,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) partitions: Arc<PartitionTable>,
@@ -88,7 +90,15 @@ impl Departures {
         }
         let transition =
             |list: &RegionList| list.decommission(region, self.successor(list, region, successor));
-        transition(self.peers.list())?;
+        let next = transition(self.peers.list())?;
+        self.check_spokes(region)?;
+        for placement in next
+            .placements()
+            .iter()
+            .filter(|placement| placement.is_linked(&region))
+        {
+            placement.check_transit(&self.peers.routing.layout)?;
+        }
         if !self.membership.is_reachable(&region) {
             return Err(RegionError::unavailable(format!(
                 "region {region} is unreachable, so it cannot ship its data and nothing was changed: \
@@ -96,6 +106,18 @@ impl Departures {
             )));
         }
         self.membership.change(deadline, transition).await.map(drop)
+    }
+
+    /// Rejects the removal of a region's last hub.
+    fn check_spokes(&self, hub: RegionId) -> Result<(), RegionError> {
+        let members: Vec<RegionId> = self.peers.list().linked().collect();
+        match self.peers.routing.layout.dependent_on(hub, &members) {
+            None => Ok(()),
+            Some(spoke) => Err(RegionError::Conflict(format!(
+                "region {hub} is the only hub of {spoke}, which would become unreachable: change the \
+                 `hubs` of {spoke} in regions.toml and run `atoll config reload` first"
+            ))),
+        }
     }
 
     /// Returns a leaving region to service. Homes that it has handed over stay where they are.
@@ -133,6 +155,8 @@ impl Departures {
         if is_forced {
             return Ok(());
         }
+        list.require_other_copies(region)?;
+        self.check_spokes(region)?;
         // A region that has just failed counts as reachable until it has missed several heartbeats.
         let detected_at = Instant::now() + Duration::from_millis(self.peers.timeout_ms()) + RETRY_DELAY;
         while list.is_voter(&region) && self.membership.is_reachable(&region) {
@@ -167,7 +191,12 @@ impl Departures {
         if self.peers.list().state(&region) == Some(MemberState::Evicting) {
             return Ok(());
         }
-        let transition = |list: &RegionList| list.evict(region, self.successor(list, region, successor));
+        let transition = |list: &RegionList| {
+            if !is_forced {
+                list.require_other_copies(region)?;
+            }
+            list.evict(region, self.successor(list, region, successor))
+        };
         match is_forced {
             true => self.membership.force_change(deadline, transition).await.map(drop),
             false => self.membership.change(deadline, transition).await.map(drop),
@@ -208,6 +237,9 @@ impl Departures {
         let waiting_for = match state {
             _ if list.is_fenced(&local) => None,
             MemberState::Leaving => self.departure_survey.obstacle(region, region).await,
+            MemberState::Active if self.peers.secondary_of(region).is_some() && !homes.is_empty() => {
+                self.departure_survey.obstacle(region, region).await
+            }
             MemberState::Evicting => self.departure_survey.obstacle(successor, region).await,
             MemberState::Removed if !homes.is_empty() => {
                 self.departure_survey.obstacle(successor, region).await
@@ -277,10 +309,9 @@ impl Departures {
         self.commit(list, list.remove(region, &changes)?).await
     }
 
-    /// Moves this region's homes to its successor.
-    async fn hand_over(&self, list: &RegionList, activity: &Activity) -> Result<(), RegionError> {
-        let local = self.identity.region;
-        let (homes, successor) = (self.handovers.dependents(local), list.successor(local));
+    /// Moves this region's homes to `successor`.
+    async fn hand_over(&self, successor: RegionId, activity: &Activity) -> Result<(), RegionError> {
+        let homes = self.handovers.dependents(self.identity.region);
         let (mut done, mut result) = (0, Ok(()));
         for batch in homes.chunks(HANDOVERS_MAX) {
             activity.set_progress(done, Some(homes.len() as u64));
@@ -387,6 +418,13 @@ impl Worker for DepartureWorker {
                 };
                 results.push((entry.id, result));
             }
+            // A secondary has homes after its demotion, or after a forced move during an outage.
+            if departures.peers.forwards_writes()
+                && list.state(&local) == Some(MemberState::Active)
+                && let Some(primary) = departures.peers.available_primary(local, SYSTEM_PARTITION)
+            {
+                results.push((local, Box::pin(departures.hand_over(primary, activity)).await));
+            }
             if list.has_departed()
                 && let Err(error) = Box::pin(departures.repair_homes(list)).await
             {
@@ -427,11 +465,13 @@ impl DepartureWorker {
             let changes = || FinalChanges::of(local, reports.iter().map(|(_, vectors)| vectors));
             let (_, changes) = self.sealed.get_or_insert_with(|| (list.epoch(), changes()));
             check_applied(&reports, local, changes)?;
+            let lost = departures.local_replica.lost_incarnation();
             return departures
-                .commit(list, list.evict(local, list.successor(local))?)
+                .commit(list, list.finish_decommission(local, lost)?)
                 .await;
         }
-        departures.hand_over(list, activity).await?;
+        departures.hand_over(list.successor(local), activity).await?;
+        list.require_no_placements(local)?;
         self.wait_for_chunks(list, activity).await?;
         departures.commit(list, list.seal(local)?).await
     }

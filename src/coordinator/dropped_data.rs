@@ -22,7 +22,7 @@ use crate::model::digest::DigestSum;
 use crate::model::errors::RegionError;
 use crate::model::generations::deletion_of;
 use crate::model::ids::{Namespace, PartitionId};
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::RowId;
 use crate::model::region_list::MemberState;
 use crate::model::request::{Transaction, WriteRequest};
@@ -214,6 +214,15 @@ impl DroppedData {
         Ok(())
     }
 
+    /// Discards the unfinished binding changes of requests that have timed out.
+    async fn roll_back_bindings(&self) -> Result<(), RegionError> {
+        if !self.namespaces.bindings.is_used() || !self.may_write(SYSTEM_PARTITION) {
+            return Ok(());
+        }
+        let (admission, bindings) = (self.admitter.admit_unlimited()?, &self.executor.settings.bindings);
+        Box::pin(bindings.roll_back_abandoned(self.executor.subrequests(&admission))).await
+    }
+
     async fn delete_settings(&self) -> Result<(), RegionError> {
         let is_due = &self.namespaces.has_dropped_settings;
         if !self.may_write(SYSTEM_PARTITION) || !is_due.swap(false, Ordering::AcqRel) {
@@ -226,7 +235,8 @@ impl DroppedData {
 
 impl Worker for DroppedDataWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        let swept = self.sweep_collections().await;
+        let rolled_back = self.data.roll_back_bindings().await;
+        let swept = rolled_back.and(self.sweep_collections().await);
         let result = swept.and(self.delete_namespaces(activity).await);
         result.map(|()| Next::Scheduled).map_err(external)
     }

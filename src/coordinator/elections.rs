@@ -17,7 +17,7 @@ use crate::coordinator::settings_store::{SettingsStore, name_taken};
 use crate::model::errors::RegionError;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Namespace, RegionId};
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::region_list::{Epoch, MemberState};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::topology::identity::NodeIdentity;

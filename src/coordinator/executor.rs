@@ -7,11 +7,15 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::admission::Admission;
 use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::scope::EngineScope;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::consistency::{Guarantees, RoutingDecision, Target};
+use crate::coordinator::escrow::Escrow;
 use crate::coordinator::execution::{Execute, Execution, POLL_INTERVAL, Subrequests};
 use crate::coordinator::failover::Failover;
 use crate::coordinator::forward::Forwarder;
+use crate::coordinator::missed_bindings::MissedBindings;
+use crate::coordinator::placements::PlacementRouter;
 use crate::coordinator::reader::Reader;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::response::{QueryOutput, Response};
@@ -20,6 +24,9 @@ use crate::coordinator::writer::Writer;
 use crate::model::access::Principal;
 use crate::model::change::ConflictPolicy;
 use crate::model::errors::RegionError;
+use crate::model::ids::RegionId;
+use crate::model::partition_set::PartitionScope;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::RecordType;
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
@@ -32,14 +39,18 @@ pub struct Executor {
     pub(crate) identity: NodeIdentity,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) scope: EngineScope,
+    pub(crate) placements: Arc<PlacementRouter>,
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) guarantees: Arc<Guarantees>,
     pub(crate) reader: Arc<Reader>,
     pub(crate) writer: Arc<Writer>,
+    pub(crate) escrow: Arc<Escrow>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) failover: Arc<Failover>,
     pub(crate) settings: Arc<Settings>,
+    pub(crate) missed_bindings: Arc<MissedBindings>,
 }
 
 impl Executor {
@@ -87,6 +98,9 @@ impl Executor {
 
     /// Returns the request's consistency level, falling back to the namespace's default.
     fn effective_level(&self, request: &Request) -> Option<Consistency> {
+        if self.namespaces.is_lock_decision(request) {
+            return Some(Consistency::Strong);
+        }
         let default = || {
             self.namespaces.read(&request.namespace, |namespace| {
                 Consistency::parse(&namespace.default_consistency)
@@ -108,12 +122,28 @@ impl Executor {
         {
             return response;
         }
-        let result = self.run(execution).await;
+        let mut result = self.run(execution).await;
+        if let Some(region) = result
+            .as_ref()
+            .ok()
+            .and_then(|response| self.pinned_region(execution, response))
+        {
+            result = Box::pin(self.forwarder.forward_retry(execution, region)).await;
+        }
         let response = result.unwrap_or_else(|error| self.replicas.response(execution, Err(error)));
         if self.failover.needs_failover(execution, &response) {
             return self.failover.fail_over(execution, response).await;
         }
         response
+    }
+
+    /// Returns the region to which this region has forwarded an earlier attempt of a client's write.
+    fn pinned_region(&self, execution: &Execution<'_>, response: &Response) -> Option<RegionId> {
+        let QueryResult::Written(written) = &response.result.as_ref().ok()?.value else {
+            return None;
+        };
+        let pinned = written.pinned_region()?;
+        (response.region == self.identity.region && execution.request.origin.is_client()).then_some(pinned)
     }
 
     /// Catches up with the namespace configuration after startup, so that the request does not use
@@ -136,16 +166,37 @@ impl Executor {
         Ok(())
     }
 
-    async fn run(&self, execution: &Execution<'_>) -> Result<Response, RegionError> {
+    /// Runs the checks that do not depend on where the request is executed.
+    async fn prepare(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+        self.check_restore(execution).await?;
         self.check(execution)?;
+        if self.scope.placement.is_some() && needs_current_bindings(execution) {
+            Box::pin(self.placements.catch_up()).await?;
+        }
+        Ok(())
+    }
+
+    async fn run(&self, execution: &Execution<'_>) -> Result<Response, RegionError> {
+        self.prepare(execution).await?;
         loop {
             let stored = self.namespaces.stored_name(&execution.request.namespace);
-            let target = match self.guarantees.enter(execution).await? {
+            let decision = self.guarantees.enter(execution).await;
+            let is_local = matches!(decision, Ok(RoutingDecision::Local(_)));
+            if is_local && self.missed_bindings.may_affect(execution.request) {
+                Box::pin(self.missed_bindings.catch_up(execution)).await?;
+            }
+            // Checked after the waits, during which a resync may have delivered the binding.
+            self.scope.check_request(execution.request, execution.level)?;
+            let target = match decision? {
                 // The request was routed under the settings of a generation that has since been
                 // dropped.
                 RoutingDecision::Local(_) if self.namespaces.is_dropped(&stored) => None,
                 RoutingDecision::Local(guard) => 'local: {
                     let result = match &execution.request.action {
+                        Action::Write(transaction) if transaction.bounded_operations().next().is_some() => {
+                            let reliance = guard.reliance();
+                            Box::pin(self.escrow.write(execution, transaction, &stored, reliance)).await
+                        }
                         Action::Write(transaction) => {
                             self.writer
                                 .write(execution, transaction, &stored, guard.reliance())
@@ -193,16 +244,24 @@ impl Executor {
         }
     }
 
+    /// Rejects requests for records while the cluster is being restored from a backup.
+    async fn check_restore(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+        let (request, restore) = (execution.request, &self.namespaces.restore);
+        // A barrier returns no data, and a restore needs barriers to set conflict policies.
+        let is_barrier = matches!(request.action, Action::Read(Query::Barrier { .. }));
+        let is_exempt = request.principal == Principal::Store || !request.accesses_records() || is_barrier;
+        if is_exempt || restore.check_complete().is_ok() {
+            return Ok(());
+        }
+        // The restore may have finished without this node having applied the completion record.
+        let system = PartitionScope::Partition(SYSTEM_PARTITION);
+        let catching_up = Box::pin(self.replicas.catch_up_with_region(system));
+        let _ = timeout_at(execution.deadline, catching_up).await;
+        restore.check_complete()
+    }
+
     /// Rejects consistency requirements that cannot be met regardless of where the request runs.
     fn check(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
-        // A barrier returns no data, and a restore needs barriers to set conflict policies.
-        let is_barrier = matches!(execution.request.action, Action::Read(Query::Barrier { .. }));
-        if execution.request.principal != Principal::Store
-            && execution.request.accesses_records()
-            && !is_barrier
-        {
-            self.namespaces.restore.check_complete()?;
-        }
         let Some(level) = execution.level else {
             let name = self
                 .namespaces
@@ -227,6 +286,12 @@ impl Executor {
         }
         Ok(())
     }
+}
+
+/// Returns whether a request must wait for the bindings that changed while this node was down.
+fn needs_current_bindings(execution: &Execution<'_>) -> bool {
+    let request = execution.request;
+    !request.namespace.is_system() && (!request.is_read() || execution.level != Some(Consistency::Eventual))
 }
 
 impl Execute for Executor {

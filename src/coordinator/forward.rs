@@ -15,9 +15,13 @@ use crate::coordinator::replicas::Replicas;
 use crate::coordinator::response::{QueryOutput, Response};
 use crate::coordinator::sessions::Sessions;
 use crate::model::errors::{Committed, RegionError};
+use crate::model::ids::RegionId;
+use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::{Action, Request};
 use crate::model::results::QueryResult;
+use crate::model::session::{Consistency, SessionToken};
+use crate::telemetry::counts::NodeCounters;
 use crate::topology::identity::NodeIdentity;
 
 /// Maximum best-effort wait for a forwarded write to be replicated back to this region. The value
@@ -27,6 +31,7 @@ const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Sends a request to its [`Target`], and waits for writes in other regions to replicate back.
 pub(crate) struct Forwarder {
     pub(crate) identity: NodeIdentity,
+    pub(crate) counters: Arc<NodeCounters>,
     pub(crate) regions: Arc<Regions>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) sessions: Arc<Sessions>,
@@ -48,6 +53,9 @@ impl Forwarder {
             let is_fallback = self.replicas.pending_resync(execution.scope).is_some();
             let is_ready = matches!(target, Target::Leader);
             let result = match (target, execution.scope) {
+                (Target::Primary(primary), _) => Box::pin(self.forward_to_primary(execution, primary))
+                    .await
+                    .map(Some),
                 (Target::Authority(route), _) if execution.request.accesses_records() => {
                     self.forward_to_authority(execution, &route).await.map(Some)
                 }
@@ -89,6 +97,55 @@ impl Forwarder {
         })
     }
 
+    /// Forwards a write from this secondary. An idempotency key is first pinned to `primary` in this
+    /// region, so that a retry goes to the same region even after a takeover (decision 0082).
+    ///
+    /// If the key has been used before, returns its stored outcome instead, which may be a pin.
+    async fn forward_to_primary(
+        &self,
+        execution: &Execution<'_>,
+        primary: RegionId,
+    ) -> Result<Response, RegionError> {
+        if let Some(pin) = pin_request(execution, primary) {
+            let mut stored = execution
+                .executor
+                .execute_internal(pin, execution.admission)
+                .await?;
+            let is_new = matches!(&stored.value, QueryResult::Written(written)
+                if !written.is_repeat && written.pinned_region().is_some());
+            if !is_new {
+                stored.session.merge(&execution.request.session);
+                return Ok(self.replicas.response(execution, Ok(stored)));
+            }
+        }
+        self.counters.secondary_writes.increment();
+        let route = RegionRoute::new(primary, "the primary of this region");
+        self.forward_to_authority(execution, &route).await
+    }
+
+    /// Forwards a write to the region to which its idempotency key is pinned.
+    pub(super) async fn forward_retry(
+        &self,
+        execution: &Execution<'_>,
+        region: RegionId,
+    ) -> Result<Response, RegionError> {
+        let unknown = || RegionError::Unavailable {
+            reason: format!(
+                "an earlier attempt with this idempotency key may have been applied in {region}, which is \
+                 unavailable: retry when that region returns, or read the data if it is permanently lost"
+            ),
+            outcome_unknown: true,
+        };
+        if self.regions.peers.connections(&region).is_empty() {
+            return Err(unknown());
+        }
+        self.counters.secondary_writes.increment();
+        let route = RegionRoute::new(region, "which received an earlier attempt of this write");
+        self.forward(execution, Target::Authority(route))
+            .await?
+            .ok_or_else(unknown)
+    }
+
     async fn forward_to_region(
         &self,
         execution: &Execution<'_>,
@@ -117,7 +174,7 @@ impl Forwarder {
         Ok(response)
     }
 
-    /// Forwards a request to the home region, or to the region that owns a multipart upload.
+    /// Forwards a request to the home region, to a primary, or to the owner of a multipart upload.
     ///
     /// The destination first waits for all writes that this region has acknowledged. This orders
     /// the request after earlier requests in this region (decision 0053).
@@ -150,8 +207,9 @@ impl Forwarder {
     /// Waits until the outcome of a write that ran in another region is visible in this region.
     ///
     /// # Errors
-    /// A failed wait is an error only after a successful object write, because this region keeps
-    /// the object's chunks only if its row arrives. For all other writes, the wait is best-effort.
+    /// A failed wait is an error after a successful object write, because this region keeps the
+    /// object's chunks only if its row arrives. In a secondary, it is also an error above `eventual`,
+    /// because local reads must return the write. For all other writes, the wait is best-effort.
     async fn wait_for_write_back(
         &self,
         execution: &Execution<'_>,
@@ -165,7 +223,9 @@ impl Forwarder {
         else {
             return Ok(());
         };
-        let is_required = written.outcome.is_ok() && execution.is_object_write();
+        let is_secondary = self.regions.peers.secondary().is_some();
+        let must_be_readable = is_secondary && execution.level != Some(Consistency::Eventual);
+        let is_required = written.outcome.is_ok() && (execution.is_object_write() || must_be_readable);
         let timeout = match is_required {
             true => execution.remaining(),
             false => WRITE_BACK_TIMEOUT.min(execution.remaining() / 2),
@@ -181,7 +241,7 @@ impl Forwarder {
             Err(error) if is_required => Err(RegionError::TimedOut {
                 reason: format!(
                     "{} applied the write, but the write has not reached this region yet \
-                     ({error}): read the object to check whether it has arrived",
+                     ({error}): read the data to check whether it has arrived",
                     response.region
                 ),
                 committed: Committed::Locally {
@@ -192,6 +252,18 @@ impl Forwarder {
             _ => Ok(()),
         }
     }
+}
+
+/// Builds the internal request that pins a write's idempotency key, if any, to `primary`.
+fn pin_request(execution: &Execution<'_>, primary: RegionId) -> Option<Request> {
+    let mut request = execution.forwarded_request();
+    let Action::Write(transaction) = &mut request.action else {
+        return None;
+    };
+    transaction.idempotency.as_mut()?.pin_to = Some(Box::new(primary));
+    // Only the region that executes the write needs the session's changes.
+    request.session = SessionToken::default();
+    (!mutation::is_on(Mutation::ForwardWithoutPin)).then_some(request)
 }
 
 /// Returns whether a response is consistent with the number of writes in the request.
@@ -215,7 +287,7 @@ mod tests {
     use crate::model::change::ConflictPolicy;
     use crate::model::hlc::Hlc;
     use crate::model::idempotency::{Outcome, WriteResult};
-    use crate::model::ids::{Incarnation, Key, RegionId, ReplicaId};
+    use crate::model::ids::{Incarnation, Key, ReplicaId};
     use crate::model::limits;
     use crate::model::raft::RaftIndex;
     use crate::model::record::Version;
@@ -223,7 +295,6 @@ mod tests {
         Applied, BatchRejection, Operation, Precondition, Transaction, WriteEffect, WriteRejection,
         WriteRequest,
     };
-    use crate::model::session::{Consistency, SessionToken};
     use crate::model::vector::Dot;
     use crate::wire::requests::encode_response;
 

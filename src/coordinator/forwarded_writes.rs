@@ -86,6 +86,7 @@ mod tests {
             operation: Operation::ResetCounter,
             expires_at: None,
             notifications: Vec::new(),
+            lock_time: crate::model::hlc::WallTime::default(),
         }
     }
 

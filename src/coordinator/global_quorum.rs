@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
 use crate::catalog::namespaces::NamespaceCatalog;
@@ -44,7 +45,8 @@ impl GlobalQuorum {
     /// acknowledged.
     ///
     /// This applies to `global_quorum` writes. It also applies to conditional object writes in a
-    /// bucket that defaults to `global_quorum`, even though those writes run at `strong`.
+    /// bucket that defaults to `global_quorum`, even though those writes run at `strong`, and
+    /// to lock changes and removals in a bucket with Object Lock.
     pub(crate) fn needs_majority(&self, request: &Request, level: Option<Consistency>) -> bool {
         let Action::Write(transaction) = &request.action else {
             return false;
@@ -57,7 +59,9 @@ impl GlobalQuorum {
                     config.default_consistency == Consistency::GlobalQuorum.name()
                 })
         };
-        level == Some(Consistency::GlobalQuorum) || keeps_bucket_level()
+        level == Some(Consistency::GlobalQuorum)
+            || keeps_bucket_level()
+            || self.namespaces.is_lock_decision(request)
     }
 
     /// Waits until a majority of regions has durably applied every change that this region
@@ -125,6 +129,30 @@ impl GlobalQuorum {
         }
     }
 
+    /// Waits until this node has applied every change to `partition` that any region applied before
+    /// the call. In the node's other partitions, waits only for this region's own changes, because
+    /// any partition can have the only evidence of a rollback.
+    pub(super) async fn catch_up_with_all(&self, partition: PartitionId) {
+        let ids = &Vec::from_iter(self.partitions.ids());
+        let queries = self.peers.iter().map(|peer| async move {
+            (
+                peer.region(),
+                query_region_vectors(peer, ids.clone(), ids.clone()).await,
+            )
+        });
+        let reports = join_all(queries).await;
+        for id in ids {
+            let mut holders: BTreeMap<RegionId, VersionVector> = BTreeMap::new();
+            for (region, vectors) in &reports {
+                let dots = vectors.get(id).into_iter().flat_map(VersionVector::iter);
+                let wanted =
+                    dots.filter(|dot| *id == partition || dot.replica.region == self.identity.region);
+                holders.insert(*region, wanted.collect());
+            }
+            self.catch_up(*id, &holders).await;
+        }
+    }
+
     /// Collects version vectors from enough peers to form a majority together with this region.
     async fn query_majority(
         &self,
@@ -162,15 +190,20 @@ impl GlobalQuorum {
     }
 
     /// Waits until the local partition has applied all changes in the version vectors in `holders`.
-    /// Fetches any changes that log shipping does not deliver in time.
+    /// Fetches any changes that log shipping does not deliver in time. Returns early if this node has
+    /// no replica of the partition.
     async fn catch_up(&self, partition: PartitionId, holders: &BTreeMap<RegionId, VersionVector>) {
         let mut wanted = VersionVector::new();
         for vector in holders.values() {
             wanted.merge(vector);
         }
         loop {
+            let is_leader = self.groups.leads(partition);
             let waiting = self.partitions.wait_until(partition, |view| {
-                view.is_elsewhere || view.vector.covers_all(&wanted)
+                // A replica is also unreadable while it installs a snapshot or a resync. It accepts
+                // writes again afterward, so the wait must continue.
+                let is_gone = view.is_elsewhere && !view.is_writing && !is_leader;
+                is_gone || view.vector.covers_all(&wanted)
             });
             if tokio::time::timeout(SHIPMENT_TIMEOUT, waiting).await.is_ok() {
                 return;

@@ -165,13 +165,13 @@ impl HomeClaims {
 
     /// Returns the route to the home region for a configuration change, if that is not this region.
     ///
-    /// Returns `None` for other requests, for forced changes, and for changes that another region
-    /// has already forwarded.
+    /// Returns `None` for other requests, for forced changes, for bindings, and for changes that
+    /// another region has already forwarded.
     pub(super) fn configuration_route(&self, request: &Request) -> Option<RegionRoute> {
         let Action::Configure(change, _) = &request.action else {
             return None;
         };
-        if change.is_forced || request.origin.region.is_some() {
+        if change.is_forced || change.binding.is_some() || request.origin.region.is_some() {
             return None;
         }
         let home = self.namespaces.get(&request.namespace).home_region?;

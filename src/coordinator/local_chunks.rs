@@ -16,7 +16,7 @@ use crate::model::errors::RegionError;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::ChunkId;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::tick::Tick;
 use crate::ports::chunks::ChunkError;
 use crate::ports::clock::{Clock as _, ClusterClock};

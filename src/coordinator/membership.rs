@@ -17,7 +17,7 @@ use crate::coordinator::replicas::Replicas;
 use crate::model::errors::RegionError;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::partition_set::PartitionScope;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::region_list::{Epoch, RegionList, RegionListError};
 use crate::model::vector::VersionVector;
 use crate::peers::region_lists;
@@ -52,6 +52,15 @@ enum Receipt {
     Unreachable,
 }
 
+/// The voters that decide a change if a majority is not available.
+#[derive(Debug, Clone, Copy)]
+enum Fallback<'a> {
+    None,
+    Reachable,
+    /// The voters among these regions.
+    Among(&'a [RegionId]),
+}
+
 /// Proposes and publishes changes to the region list.
 pub(crate) struct Membership {
     pub(crate) identity: NodeIdentity,
@@ -81,7 +90,7 @@ impl Membership {
         deadline: Instant,
         transition: impl Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync,
     ) -> Result<Arc<RegionList>, RegionError> {
-        Box::pin(self.decide(deadline, false, &transition)).await
+        Box::pin(self.decide(deadline, Fallback::None, &transition)).await
     }
 
     /// Like [`Self::change`], but if no majority of the voters is reachable, the reachable voters
@@ -91,21 +100,49 @@ impl Membership {
         deadline: Instant,
         transition: impl Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync,
     ) -> Result<Arc<RegionList>, RegionError> {
-        Box::pin(self.decide(deadline, true, &transition)).await
+        Box::pin(self.decide(deadline, Fallback::Reachable, &transition)).await
+    }
+
+    /// Like [`Self::change`], but if the voters among `remaining` are not a majority, they decide
+    /// alone. All other regions must be permanently unable to connect.
+    pub(crate) async fn change_among(
+        &self,
+        remaining: &[RegionId],
+        deadline: Instant,
+        transition: impl Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync,
+    ) -> Result<Arc<RegionList>, RegionError> {
+        Box::pin(self.decide(deadline, Fallback::Among(remaining), &transition)).await
+    }
+
+    /// Returns the minority that decides in place of the voters of `list`, if any.
+    async fn minority(
+        &self,
+        list: &RegionList,
+        fallback: Fallback<'_>,
+        deadline: Instant,
+    ) -> Option<Vec<RegionId>> {
+        match fallback {
+            Fallback::None => None,
+            Fallback::Reachable => self.lasting_minority(list, deadline).await,
+            Fallback::Among(regions) => {
+                let voters: Vec<RegionId> = list.voters().filter(|id| regions.contains(id)).collect();
+                (voters.len() < list.majority()).then_some(voters)
+            }
+        }
     }
 
     async fn decide(
         &self,
         deadline: Instant,
-        may_force: bool,
+        fallback: Fallback<'_>,
         transition: &(dyn Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync),
     ) -> Result<Arc<RegionList>, RegionError> {
         loop {
             let list = self.changeable_list()?;
             let next = transition(&list)?;
             let (mut voters, mut subject): (Vec<RegionId>, _) = (list.voters().collect(), "regions");
-            if may_force && let Some(reachable) = self.lasting_minority(&list, deadline).await {
-                (voters, subject) = (reachable, "regions-forced");
+            if let Some(minority) = self.minority(&list, fallback, deadline).await {
+                (voters, subject) = (minority, "regions-forced");
                 self.publish(deadline).await;
             } else {
                 tokio::select! {
@@ -147,6 +184,18 @@ impl Membership {
                 return Err(RegionError::Internal(format!(
                     "the regions chose {chosen}, which does not follow {list}"
                 )));
+            }
+        }
+    }
+
+    /// Exchanges lists with a majority of the voters. The result includes every change that any
+    /// node had adopted before an earlier, successful call of this method on that node.
+    pub(crate) async fn latest_list(&self, deadline: Instant) -> Result<Arc<RegionList>, RegionError> {
+        loop {
+            let list = Arc::clone(self.peers.list());
+            Box::pin(self.publish_to_majority(&list, deadline)).await?;
+            if self.peers.list().epoch() == list.epoch() {
+                return Ok(list);
             }
         }
     }

@@ -3,16 +3,34 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures_util::future::join_all;
+
+use crate::catalog::scope::EngineScope;
 use crate::coordinator::configuration::{Configuration, ConfigurationView};
+use crate::coordinator::encryption::EncryptionAdmin;
 use crate::model::consensus::lost_quorum::{RecoverError, RecoveryPlan};
 use crate::model::consensus::{ChangeNodeError, NodeChange};
 use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, RegionId};
+use crate::model::placement::PlacementName;
 use crate::region::RaftHandles;
 use crate::region::nodes_view::{NodeState, NodesView, RegionNodeView};
+use crate::topology::counterparts::Counterparts;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::local_replica::LocalReplica;
 use crate::topology::peer_regions::PeerRegions;
+
+/// An engine's other regions, and whether this node is connected to each.
+pub(crate) type OtherRegions = Vec<(RegionId, bool)>;
+
+/// The recovery of all engines of a region.
+pub(crate) struct RegionRecovery {
+    pub(crate) plan: RecoveryPlan,
+    /// The placements that need a recovery.
+    pub(crate) placements: Vec<(PlacementName, RecoveryPlan, OtherRegions)>,
+    /// The errors of placements that a dry run could not plan. They do not block other engines.
+    pub(crate) failures: Vec<String>,
+}
 
 /// Lists and changes the region's members, and reloads this node's configuration.
 pub(crate) struct NodeAdmin {
@@ -22,11 +40,34 @@ pub(crate) struct NodeAdmin {
     /// `None` in a single-node region.
     pub(crate) raft: Option<RaftHandles>,
     pub(crate) configuration: Arc<dyn Configuration>,
+    /// `None` if the node does not encrypt its data.
+    pub(crate) encryption: Option<Arc<dyn EncryptionAdmin>>,
+    pub(crate) scope: EngineScope,
+    /// Empty in a placement engine.
+    pub(crate) engines: Arc<Counterparts<NodeAdmin>>,
 }
 
 impl NodeAdmin {
     /// Returns the region's nodes and their membership state, as reported by the group leaders.
+    /// The counts include the region's placements.
     pub(crate) async fn nodes(&self) -> NodesView {
+        let mut view = self.engine_nodes().await;
+        let mut queries = Vec::new();
+        for (placement, engine) in self.engines.expected(&self.peers, self.identity.region) {
+            queries.push(async move {
+                match engine {
+                    Some(engine) => (placement, Some(engine.engine_nodes().await)),
+                    None => (placement, None),
+                }
+            });
+        }
+        for (placement, placed) in join_all(queries).await {
+            view.include(placement, placed.as_ref());
+        }
+        view
+    }
+
+    async fn engine_nodes(&self) -> NodesView {
         if let Some(raft) = &self.raft {
             return raft.membership.nodes_view().await;
         }
@@ -47,12 +88,18 @@ impl NodeAdmin {
                 leads: partitions,
             }],
             groups: Vec::new(),
+            unsettled_placements: Vec::new(),
         }
     }
 
     /// Changes a node's membership state. Returns once the change is committed. Rebalancing
     /// continues in the background, and [`Self::nodes`] reports its progress.
     pub(crate) async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), RegionError> {
+        if self.scope.placement.is_some() {
+            return Err(RegionError::Invalid(format!(
+                "{node} cannot be changed in only one placement: repeat the request without a placement"
+            )));
+        }
         let Some(raft) = &self.raft else {
             return Err(RegionError::Conflict(format!(
                 "region {} is a single-node region, so its membership cannot be changed: add \
@@ -69,7 +116,7 @@ impl NodeAdmin {
         &self,
         lost: &BTreeSet<NodeId>,
         is_dry_run: bool,
-    ) -> Result<RecoveryPlan, RegionError> {
+    ) -> Result<RegionRecovery, RegionError> {
         let Some(raft) = &self.raft else {
             return Err(RegionError::Conflict(format!(
                 "region {} is a single-node region, so it has no quorum to recover: to replace a \
@@ -77,28 +124,55 @@ impl NodeAdmin {
                 self.identity.region
             )));
         };
-        let plan = match is_dry_run {
-            true => Box::pin(raft.recovery.plan(lost)).await,
-            false => Box::pin(raft.recovery.recover(lost)).await,
+        let global = match recover_engine(raft, lost, is_dry_run).await {
+            Err(RecoverError::HasQuorum) => None,
+            result => Some(result.map_err(|error| recovery_error(&error))?),
         };
-        plan.map_err(|error| {
-            let reason = error.to_string();
-            match error {
-                RecoverError::NotAMember(_) => RegionError::NotFound(reason),
-                RecoverError::Reachable(_) | RecoverError::Unnamed(_) | RecoverError::HasQuorum => {
-                    RegionError::Conflict(reason)
-                }
-                RecoverError::NotRunning { .. } => RegionError::unavailable(reason),
-                RecoverError::Interrupted(_) => RegionError::Unavailable {
-                    reason,
-                    outcome_unknown: true,
-                },
+        let (mut placements, mut failures) = (Vec::new(), Vec::new());
+        for (placement, engine) in self.engines.expected(&self.peers, self.identity.region) {
+            let name = placement.id.name;
+            let Some(engine @ Self { raft: Some(raft), .. }) = engine.as_deref() else {
+                failures.push(format!("placement {name} is not running on this node"));
+                continue;
+            };
+            // The engine may already have removed a lost node, or may never have added it.
+            let named = lost & &raft.router.region_nodes().into_iter().collect();
+            match recover_engine(raft, &named, is_dry_run).await {
+                Ok(plan) if plan.lost.is_empty() && plan.groups.is_empty() => {}
+                Ok(plan) => placements.push((name, plan, engine.other_regions())),
+                Err(RecoverError::HasQuorum) => {}
+                Err(error) => failures.push(format!("placement {name}: {error}")),
             }
+        }
+        if !failures.is_empty() && (!is_dry_run || (global.is_none() && placements.is_empty())) {
+            return Err(recovery_error(&RecoverError::Interrupted(failures.join("; "))));
+        }
+        let plan = match (global, placements.first()) {
+            (Some(plan), _) => plan,
+            (None, None) => return Err(recovery_error(&RecoverError::HasQuorum)),
+            // Only placements have lost a quorum, so an ordinary removal suffices here.
+            (None, Some((_, placed, _))) => {
+                if !is_dry_run {
+                    let removal = NodeChange::Remove { fewer_replicas: true };
+                    for node in lost {
+                        self.change_node(*node, removal).await?;
+                    }
+                }
+                RecoveryPlan {
+                    groups: Vec::new(),
+                    ..placed.clone()
+                }
+            }
+        };
+        Ok(RegionRecovery {
+            plan,
+            placements,
+            failures,
         })
     }
 
     /// Returns the other regions, and whether this node is connected to each.
-    pub(crate) fn other_regions(&self) -> Vec<(RegionId, bool)> {
+    pub(crate) fn other_regions(&self) -> OtherRegions {
         let regions = self.peers.iter().map(|peer| peer.region());
         regions
             .map(|region| (region, !self.peers.connections(&region).is_empty()))
@@ -112,12 +186,43 @@ impl NodeAdmin {
 
     /// Reloads this node's configuration. See [`Configuration::reload`].
     pub(crate) fn reload_configuration(&self) -> Result<ConfigurationView, RegionError> {
-        let members = match &self.raft {
+        let mut members = match &self.raft {
             Some(raft) => raft.router.region_nodes(),
             None => vec![self.identity.node],
         };
+        for (_, engine) in self.engines.running() {
+            members.extend(engine.raft.iter().flat_map(|raft| raft.router.region_nodes()));
+        }
+        members.sort();
+        members.dedup();
         let members: Vec<String> = members.iter().map(ToString::to_string).collect();
         self.configuration.reload(&members)
+    }
+}
+
+async fn recover_engine(
+    raft: &RaftHandles,
+    lost: &BTreeSet<NodeId>,
+    is_dry_run: bool,
+) -> Result<RecoveryPlan, RecoverError> {
+    match is_dry_run {
+        true => Box::pin(raft.recovery.plan(lost)).await,
+        false => Box::pin(raft.recovery.recover(lost)).await,
+    }
+}
+
+fn recovery_error(error: &RecoverError) -> RegionError {
+    let reason = error.to_string();
+    match error {
+        RecoverError::NotAMember(_) => RegionError::NotFound(reason),
+        RecoverError::Reachable(_) | RecoverError::Unnamed(_) | RecoverError::HasQuorum => {
+            RegionError::Conflict(reason)
+        }
+        RecoverError::NotRunning { .. } => RegionError::unavailable(reason),
+        RecoverError::Interrupted(_) => RegionError::Unavailable {
+            reason,
+            outcome_unknown: true,
+        },
     }
 }
 

@@ -16,14 +16,17 @@ use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::inspector::Inspector;
 use crate::coordinator::local_chunks::LocalChunks;
+use crate::coordinator::placements::EngineResponse;
 use crate::coordinator::region_log::RegionLog;
 use crate::coordinator::regions::is_client_request;
 use crate::coordinator::response::Response;
 use crate::model::errors::RegionError;
 use crate::model::limits;
+use crate::model::placement::PlacementName;
 use crate::model::raft::RaftIndex;
 use crate::model::request::{Action, Origin, Request};
 use crate::peers::request_handler::{PeerRequestHandler, RequestHandlerSlot};
+use crate::ports::link::Stream;
 use crate::telemetry::violations::{Violation, Violations};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::peer_node::PeerNode;
@@ -73,6 +76,33 @@ impl PeerHandler {
             applied: RaftIndex::default(),
             result: Err(error),
         }
+    }
+
+    /// Handles [`PeerRequest::ExecuteIn`]. The engine routes the request like a client's request.
+    async fn execute_in(
+        &self,
+        from: PeerNode,
+        placement: PlacementName,
+        mut request: Box<Request>,
+    ) -> EngineResponse {
+        if !is_client_request(&request) {
+            let reason = format!(
+                "region {} is not allowed to access {} in placement {placement}: nothing was changed",
+                from.region, request.namespace
+            );
+            self.violations.record(Violation::Administration, &from, &reason);
+            return Some(Err(RegionError::Invalid(reason)));
+        }
+        if let Err(error) = self.authorizer.authorize(&request, &PolicyBudget::default()) {
+            return Some(Err(error));
+        }
+        request.origin = Origin::default();
+        request.timeout = request
+            .timeout
+            .min(Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX));
+        let router = &self.executor.placements;
+        let executor = router.local(Some(placement))?;
+        Some(router.execute_locally(&executor, *request).await)
     }
 
     /// Executes a forwarded request and returns the encoded response.
@@ -135,9 +165,16 @@ impl PeerHandler {
 
 #[async_trait]
 impl PeerRequestHandler for PeerHandler {
+    async fn serve_proxied(&self, from: PeerNode, sealed: &[u8], stream: Stream) {
+        self.relay_handler.serve_proxied(from, sealed, stream).await;
+    }
+
     async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError> {
         Ok(match PeerRequest::decode(request)? {
             PeerRequest::Execute(mut request) => self.execute(from, &mut request).await,
+            PeerRequest::ExecuteIn(placement, request) => {
+                encode_response(&Box::pin(self.execute_in(from, placement, request)).await)
+            }
             // Status and digest requests bypass admission control.
             PeerRequest::Status => encode_response(&self.inspector.status()),
             PeerRequest::Digest => encode_response(&self.inspector.digest().await),

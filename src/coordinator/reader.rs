@@ -67,6 +67,7 @@ impl Reader {
         // These queries are cheap and need no scan permit.
         if let Query::Configuration(_)
         | Query::Namespaces(_)
+        | Query::Summaries(_)
         | Query::Digests
         | Query::Barrier { .. }
         | Query::Objects(ObjectQuery::Version { .. }) = query
@@ -152,6 +153,7 @@ impl Reader {
             }
             Query::Objects(query) => objects::read(store, count, within, query)?,
             Query::Configuration(namespace) => QueryResult::Configuration(self.namespaces.get(namespace)),
+            Query::Summaries(tenant) => QueryResult::Summaries(self.namespaces.summaries(*tenant)),
             Query::Namespaces(only) => {
                 let stored = match (scope, only) {
                     (PartitionScope::All, None) => self.quotas.usage.local_totals(),

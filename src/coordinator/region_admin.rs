@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use crate::coordinator::membership::Membership;
 use crate::model::errors::RegionError;
 use crate::model::ids::{Incarnation, NodeId, RegionId};
-use crate::model::placement::SYSTEM_PARTITION;
-use crate::model::region_list::{Epoch, MemberState, NodeAddress, RegionEntry};
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::region_list::{Epoch, MemberState, NodeAddress, RegionEntry, RegionList, Secondary};
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
@@ -44,7 +44,7 @@ pub(crate) struct RegionView {
     pub(crate) behind_changes: u64,
 }
 
-/// Handles `atoll region list` and `atoll region add`.
+/// Handles `atoll region list`, `add`, `promote` and `demote`.
 pub(crate) struct RegionAdmin {
     pub(crate) identity: NodeIdentity,
     pub(crate) peers: Arc<PeerRegions>,
@@ -69,7 +69,10 @@ impl RegionAdmin {
             .configured_nodes(&entry.id)
             .unwrap_or(&entry.nodes);
         let mut view = RegionView {
-            entry: entry.clone(),
+            entry: RegionEntry {
+                secondary: self.peers.secondary_of(entry.id),
+                ..entry.clone()
+            },
             nodes: nodes.iter().map(|node| node.node).collect(),
             epoch: self.membership.epoch_of(entry.id).await,
             incarnation: None,
@@ -132,13 +135,44 @@ impl RegionAdmin {
         &self,
         region: RegionId,
         nodes: Option<Vec<NodeAddress>>,
+        secondary: Option<Secondary>,
         deadline: Instant,
     ) -> Result<(), RegionError> {
         let nodes = self.nodes_for(region, nodes)?;
-        let adding = self
-            .membership
-            .change(deadline, |list| list.add(region, nodes.clone()));
+        let adding = self.membership.change(deadline, |list| {
+            let added = list.add(region, nodes.clone())?;
+            Ok(added.with_secondaries(secondary.map(|settings| (region, settings)))?)
+        });
         adding.await.map(drop)
+    }
+
+    /// Makes a region a secondary, or a primary if `secondary` is `None`. A forced change does not
+    /// need a majority of regions.
+    pub(crate) async fn set_role(
+        &self,
+        region: RegionId,
+        secondary: Option<Secondary>,
+        is_forced: bool,
+        deadline: Instant,
+    ) -> Result<(), RegionError> {
+        let transition = |list: &RegionList| list.set_role(region, secondary);
+        transition(self.peers.list())?;
+        if self.peers.list().secondary(&region) == secondary {
+            return Ok(());
+        }
+        let changed = match is_forced {
+            true => self.membership.force_change(deadline, transition).await,
+            false => self.membership.change(deadline, transition).await,
+        };
+        changed.map(drop).map_err(|error| match error {
+            RegionError::Unavailable {
+                reason,
+                outcome_unknown: false,
+            } if secondary.is_none() && !is_forced => RegionError::unavailable(format!(
+                "{reason}; if the other regions are down, promote {region} with --force"
+            )),
+            error => error,
+        })
     }
 
     /// Starts the worker that records the first list and promotes learners.

@@ -11,11 +11,13 @@ use crate::admission::pools::Queue;
 use crate::coordinator::execution::{Subrequests, barrier};
 use crate::coordinator::response::{Response, decode_call_response, no_response_error};
 use crate::model::access::{Principal, Resource};
-use crate::model::decider::{Decider, UNAVAILABLE_HINT};
+use crate::model::decider::Decider;
 use crate::model::errors::RegionError;
-use crate::model::ids::{Namespace, RegionId};
+use crate::model::ids::{Key, Namespace, RegionId};
 use crate::model::object;
+use crate::model::partitioning::partition_of;
 use crate::model::policy::AccessRequest;
+use crate::model::region_list::RegionListError;
 use crate::model::request::Request;
 use crate::peers::query;
 use crate::ports::link::Connection;
@@ -61,7 +63,7 @@ impl RegionRoute {
     }
 
     /// Sends a request to one node of the region and waits up to `timeout` for the response.
-    async fn call<T: DeserializeOwned>(
+    pub(super) async fn call<T: DeserializeOwned>(
         &self,
         connection: &dyn Connection,
         request: &PeerRequest,
@@ -72,7 +74,7 @@ impl RegionRoute {
             Ok(response) => return Ok(response),
             Err(error) => error,
         };
-        let is_change = matches!(request, PeerRequest::Execute(request) if !request.is_read());
+        let is_change = matches!(request, PeerRequest::Execute(request) | PeerRequest::ExecuteIn(_, request) if !request.is_read());
         let outcome_unknown = is_change && error.may_have_run;
         let outcome = if outcome_unknown {
             "the write may have been applied there; read the data to check"
@@ -89,7 +91,7 @@ impl RegionRoute {
 
 impl From<Decider> for RegionRoute {
     fn from(decider: Decider) -> Self {
-        Self::new(decider.region(), decider.to_string()).with_advice(UNAVAILABLE_HINT)
+        Self::new(decider.region(), decider.to_string()).with_advice(decider.advice())
     }
 }
 
@@ -149,11 +151,37 @@ impl Regions {
         }
     }
 
+    /// Returns the route for a client's request to reclaim rights, unless this region executes it.
+    pub(super) fn reclaim_route(&self, request: &Request) -> Result<Option<RegionRoute>, RegionError> {
+        let Some(region) = request.reclaimed_region().filter(|_| request.origin.is_client()) else {
+            return Ok(None);
+        };
+        let list = self.peers.list();
+        list.state(&region).ok_or(RegionListError::Unknown(region))?;
+        let heir = Some(list.heir(region)).filter(|heir| *heir != self.identity.region);
+        Ok(heir.map(|heir| {
+            RegionRoute::new(heir, "which must take over the rights").with_advice("start or evict it")
+        }))
+    }
+
     /// Returns the region that owns a multipart upload's records. If the region that created the
     /// upload has left the cluster, its successor is the owner.
     pub(crate) fn upload_region(&self, id: &str) -> Option<RegionId> {
         let owner = self.peers.list().heir(object::upload_region(id)?);
         self.contains(&owner).then_some(owner)
+    }
+
+    /// Returns the owner of a new multipart upload, or `None` if this region is a primary and
+    /// therefore owns the upload.
+    pub(crate) fn new_upload_region(&self, bucket: &Namespace, key: &Key) -> Option<RegionId> {
+        self.peers.secondary()?;
+        let local = self.identity.region;
+        if !self.peers.forwards_writes() {
+            return Some(local);
+        }
+        let partition = partition_of(bucket, key, self.identity.partitions);
+        let available = self.peers.available_primary(local, partition);
+        Some(available.unwrap_or_else(|| self.peers.primary_of(local)))
     }
 
     /// Sends a request over the best connection to another region and waits up to `timeout` for the

@@ -4,6 +4,9 @@
 //! A token holds one timestamp per region. A request waits until every partition that it touches
 //! has applied all changes up to those timestamps. The timestamps of removed regions are replaced
 //! with an epoch of the region list, which records their final changes (decision 0066).
+//!
+//! A client's token has a separate part for each engine. An engine waits only for its own part, and
+//! returns the other parts unchanged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +16,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::time::{Instant, timeout_at};
 
 use crate::admission::Admission;
-use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::scope::EngineScope;
 use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
 use crate::model::consensus::REGION_GROUP;
 use crate::model::errors::{Committed, RegionError};
@@ -21,8 +24,8 @@ use crate::model::hlc::{Hlc, HybridClock, check_timestamp};
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
-use crate::model::placement::SYSTEM_PARTITION;
-use crate::model::region_list::RegionList;
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::region_list::{Epoch, RegionList};
 use crate::model::request::Request;
 use crate::model::session::SessionToken;
 use crate::ports::clock::{Clock as _, ClusterClock};
@@ -34,7 +37,7 @@ use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::{PartitionTable, PartitionView};
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::keys::meta;
-use crate::wire::session::{TokenCodec, TokenError};
+use crate::wire::session::{EngineTokens, TokenCodec, TokenError};
 use crate::wire::values;
 
 /// Issues, encodes and waits for session tokens.
@@ -49,30 +52,67 @@ pub(crate) struct Sessions {
     /// `None` in a single-node region.
     pub(crate) router: Option<Arc<Router>>,
     pub(crate) tokens: Arc<TokenCodec>,
-    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) scope: EngineScope,
     pub(crate) replicas: Arc<Replicas>,
 }
 
 impl Sessions {
     fn codec(&self) -> TokenCodec {
-        self.tokens.restored(self.namespaces.restore.id())
+        self.tokens.restored(self.scope.global_namespaces.restore.id())
+    }
+
+    /// Returns this engine's key in [`EngineTokens`].
+    fn engine(&self) -> Option<Epoch> {
+        self.scope.placement.map(|id| id.created)
+    }
+
+    fn decode_all(&self, text: &str) -> Result<EngineTokens, TokenError> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| TokenError::Malformed)?;
+        self.codec().decode_all(&bytes)
+    }
+
+    /// Adds the other engines' parts of the `received` tokens to the token `issued`, except for
+    /// those of deleted placements. Returns `None` if there is nothing to add.
+    pub(crate) fn carry_over<'a>(
+        &self,
+        issued: &str,
+        received: impl Iterator<Item = &'a str>,
+    ) -> Option<String> {
+        let list = self.scope.global_peers.list();
+        let may_exist = |created: Epoch| {
+            created > list.epoch()
+                || list
+                    .placements()
+                    .iter()
+                    .any(|placement| placement.id.created == created)
+        };
+        let mut tokens = EngineTokens::new();
+        for (engine, token) in received.filter_map(|text| self.decode_all(text).ok()).flatten() {
+            if engine != self.engine() && engine.is_none_or(may_exist) {
+                tokens.entry(engine).or_default().merge(&token);
+            }
+        }
+        if tokens.is_empty() {
+            return None;
+        }
+        tokens.extend(self.decode_all(issued).ok()?);
+        Some(URL_SAFE_NO_PAD.encode(self.codec().encode_all(&tokens)))
     }
 
     /// Encodes a session token in the text form used by clients, without removed regions.
     pub(crate) fn encode_session(&self, token: &SessionToken) -> String {
         let list = self.peers.list();
         if !list.has_departed() {
-            return URL_SAFE_NO_PAD.encode(self.codec().encode(token));
+            return URL_SAFE_NO_PAD.encode(self.codec().encode_all([(&self.engine(), token)]));
         }
         let mut token = token.clone();
         list.prune(&mut token);
-        URL_SAFE_NO_PAD.encode(self.codec().encode(&token))
+        URL_SAFE_NO_PAD.encode(self.codec().encode_all([(&self.engine(), &token)]))
     }
 
-    /// Decodes a session token sent by a client.
+    /// Decodes this engine's part of a session token sent by a client.
     pub(crate) fn decode_session(&self, text: &str) -> Result<SessionToken, TokenError> {
-        let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| TokenError::Malformed)?;
-        let mut token = self.codec().decode(&bytes)?;
+        let mut token = self.decode_all(text)?.remove(&self.engine()).unwrap_or_default();
         self.peers.list().prune_issued(&mut token);
         Ok(token)
     }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
+use crate::catalog::merge_handlers;
 use crate::catalog::namespaces::{self, NamespaceCatalog};
+use crate::coordinator::bindings::Bindings;
 use crate::coordinator::buckets::Buckets;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::elections::Elections;
@@ -17,19 +19,22 @@ use crate::coordinator::replicas::Replicas;
 use crate::coordinator::settings_store::{SettingsStore, setting_write, store_settings};
 use crate::model::bucket::BucketRejection;
 use crate::model::change::ConflictPolicy;
-use crate::model::decider::{Decider, UNAVAILABLE_HINT};
+use crate::model::decider::Decider;
 use crate::model::errors::RegionError;
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::Namespace;
+use crate::model::merge::MergeHandler;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration, Propagation};
 use crate::model::region_list::MemberState;
 use crate::model::request::WriteRequest;
+use crate::ports::store::Store;
 use crate::topology::identity::NodeIdentity;
+use crate::wire::merge_handler;
 use crate::wire::namespace::{self, StoredSetting};
 
 /// Maximum wait for regions to confirm a settings change when confirmation is optional. Allows for
 /// several intercontinental round trips.
-const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of a valid configuration change.
 pub(super) enum Configured {
@@ -50,6 +55,9 @@ pub(crate) struct Settings {
     pub(crate) buckets: Arc<Buckets>,
     pub(crate) handovers: Arc<Handovers>,
     pub(crate) elections: Arc<Elections>,
+    /// The global engine's store, which has the merge handlers.
+    pub(crate) handler_store: Arc<dyn Store>,
+    pub(crate) bindings: Arc<Bindings>,
 }
 
 impl Settings {
@@ -64,8 +72,15 @@ impl Settings {
         if let Some(keyed) = idempotency.as_mut().filter(|_| !change.is_drop) {
             keyed.scope.namespace = self.namespaces.settings_name(namespace);
         }
-        let configuring =
-            self.change_settings(namespace, change, idempotency, execution.deadline, subrequests);
+        let configuring = async {
+            match change.binding.as_deref().filter(|_| !change.is_drop) {
+                Some(binding) => Box::pin(self.bindings.execute(execution, binding)).await,
+                None => {
+                    self.change_settings(namespace, change, idempotency, execution.deadline, subrequests)
+                        .await
+                }
+            }
+        };
         let configured = timeout_at(execution.deadline, configuring).await;
         match configured.map_err(|_| execution.unknown_outcome_error())? {
             // A request is forwarded between regions only once.
@@ -88,6 +103,7 @@ impl Settings {
     ) -> Result<Configured, RegionError> {
         self.replicas.catch_up_with_configuration(namespace).await?;
         let (current, admission) = (self.namespaces.get(namespace), subrequests.admission);
+        self.check_home_role(change, &current)?;
         let propagation = change.propagation(&current);
         if propagation == Propagation::AllOrNothing {
             // An invalid change is reported as such, even if other regions are unreachable.
@@ -135,7 +151,32 @@ impl Settings {
             ),
             outcome_unknown: true,
         })?;
+        if change.sets_object_lock() {
+            self.check_not_dropped(namespace, deadline, subrequests).await?;
+        }
         Ok(configured)
+    }
+
+    /// Checks that no region dropped a bucket before that region enforced the bucket's Object Lock.
+    async fn check_not_dropped(
+        &self,
+        bucket: &Namespace,
+        deadline: Instant,
+        subrequests: Subrequests<'_>,
+    ) -> Result<(), RegionError> {
+        let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
+        let catching_up = self
+            .regions
+            .catch_up_with_all_regions(bucket, timeout, subrequests);
+        if catching_up.await.is_ok() && self.namespaces.has_object_lock(bucket) {
+            return Ok(());
+        }
+        Err(RegionError::Unavailable {
+            reason: "Object Lock was stored, but the bucket may have been dropped concurrently: set the \
+                     Object Lock configuration again until the request succeeds"
+                .to_owned(),
+            outcome_unknown: true,
+        })
     }
 
     /// Applies a change to a namespace's configuration, which is then replicated like ordinary
@@ -222,6 +263,7 @@ impl Settings {
         idempotency: Option<Idempotency>,
         subrequests: Subrequests<'_>,
     ) -> Result<Configured, RegionError> {
+        self.namespaces.check_no_object_lock(namespace)?;
         let home = self.namespaces.read(namespace, |config| config.home_region);
         if let Some(home) = home.filter(|home| *home != self.identity.region && !change.is_forced) {
             return Ok(Configured::Elsewhere(Decider::Home(home)));
@@ -230,6 +272,26 @@ impl Settings {
             .start_generation(namespace, idempotency, subrequests)
             .await?;
         Ok(Configured::Stored(self.namespaces.get(namespace)))
+    }
+
+    /// Rejects a secondary as a new home region, unless the change is forced because the current
+    /// home is lost.
+    fn check_home_role(
+        &self,
+        change: &NamespaceChange,
+        current: &NamespaceConfiguration,
+    ) -> Result<(), RegionError> {
+        if let Some(Some(home)) = change.home_region
+            && !change.is_forced
+            && current.home_region != Some(home)
+            && self.regions.peers.secondary_of(home).is_some()
+        {
+            return Err(RegionError::Conflict(format!(
+                "region {home} is a secondary and cannot become a home region; use a primary, or run \
+                 `atoll region promote {home}` first"
+            )));
+        }
+        Ok(())
     }
 
     fn validate_home(
@@ -263,6 +325,65 @@ impl Settings {
         Ok(())
     }
 
+    fn validate_handler(
+        &self,
+        namespace: &Namespace,
+        current: &NamespaceConfiguration,
+        proposed: &NamespaceConfiguration,
+    ) -> Result<(), RegionError> {
+        if proposed.merge_handler.is_some() != (proposed.conflict_policy == ConflictPolicy::Custom) {
+            let reason = "a merge handler and the custom conflict policy must be set together";
+            return Err(RegionError::Invalid(reason.to_owned()));
+        }
+        if let Some(MergeHandler::Module(name)) = proposed.merge_handler.as_deref()
+            && proposed.merge_handler != current.merge_handler
+        {
+            let record = merge_handler::record_of(&self.namespaces.handler_prefix(namespace.tenant()), *name);
+            if merge_handlers::find(self.handler_store.as_ref(), &record)?.is_none() {
+                return Err(RegionError::Invalid(format!(
+                    "no handler named \"{name}\" is registered: upload it with `atoll handler add`, or \
+                     use a name from `atoll handler list`"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the checks that depend on neither the namespace's data nor its bucket.
+    fn validate_values(
+        &self,
+        namespace: &Namespace,
+        current: &NamespaceConfiguration,
+        proposed: &NamespaceConfiguration,
+    ) -> Result<(), RegionError> {
+        if !namespace.is_whole_tenant() && proposed.limit.is_some() {
+            return Err(RegionError::Invalid(
+                "a namespace cannot have a rate limit: limit its tenant or individual keys \
+                 (`atoll key limit`)"
+                    .to_owned(),
+            ));
+        }
+        self.validate_home(current, proposed)?;
+        self.validate_handler(namespace, current, proposed)
+    }
+
+    /// Validates the settings that accompany a change of placement. They are stored after the
+    /// binding, so an invalid setting would otherwise fail a request that has already moved the name.
+    pub(super) fn validate_before_binding(
+        &self,
+        namespace: &Namespace,
+        change: &NamespaceChange,
+    ) -> Result<(), RegionError> {
+        let defaults = NamespaceConfiguration::default();
+        match change.applied_to(defaults.clone()) {
+            Ok(proposed) if change.bucket.is_none() => {
+                self.check_home_role(change, &defaults)?;
+                self.validate_values(namespace, &defaults, &proposed)
+            }
+            _ => Ok(()),
+        }
+    }
+
     async fn validate_configuration(
         &self,
         namespace: &Namespace,
@@ -282,13 +403,6 @@ impl Settings {
                     .to_owned(),
             ));
         }
-        if !namespace.is_whole_tenant() && proposed.limit.is_some() {
-            return Err(RegionError::Invalid(
-                "a namespace cannot have a rate limit: limit its tenant or individual keys \
-                 (`atoll key limit`)"
-                    .to_owned(),
-            ));
-        }
         let is_tenant = subrequests.admission.is_tenant_request();
         if is_tenant && !self.namespaces.fits_settings_limit(namespace, proposed) {
             return Err(RegionError::Conflict(
@@ -298,17 +412,14 @@ impl Settings {
                     .to_owned(),
             ));
         }
-        self.validate_home(current, proposed)?;
-        if proposed.conflict_policy == ConflictPolicy::Custom {
-            return Err(RegionError::Invalid(
-                "no handler is registered for a custom conflict policy; use lww or siblings".to_owned(),
-            ));
-        }
-        let changes_policy = current.conflict_policy != proposed.conflict_policy;
+        self.validate_values(namespace, current, proposed)?;
+        // All policies other than `lww` store the same versions, so they are interchangeable.
+        let changes_policy = (current.conflict_policy == ConflictPolicy::Lww)
+            != (proposed.conflict_policy == ConflictPolicy::Lww);
         if changes_policy && subrequests.usage(namespace).await?.records > 0 {
             return Err(RegionError::Conflict(format!(
                 "the conflict policy of the namespace is {} and cannot change once it has data; use another namespace",
-                namespace::policy_name(current.conflict_policy)
+                namespace::format_policy(current)
             )));
         }
         self.buckets
@@ -318,7 +429,7 @@ impl Settings {
 }
 
 /// Returns an earlier deadline that allows only `fraction` of the time remaining until `deadline`.
-fn fraction_of(deadline: Instant, fraction: f32) -> Instant {
+pub(super) fn fraction_of(deadline: Instant, fraction: f32) -> Instant {
     let now = Instant::now();
     now + deadline.saturating_duration_since(now).mul_f32(fraction)
 }
@@ -331,11 +442,9 @@ fn settings_to_write(
 ) -> impl Iterator<Item = StoredSetting> {
     let settings = [
         includes_home.then(|| StoredSetting::Home(namespaces::stored_home(proposed))),
-        change
-            .conflict_policy
-            .map(|policy| StoredSetting::ConflictPolicy {
-                conflict_policy: namespace::policy_name(policy).to_owned(),
-            }),
+        change.conflict_policy.map(|_| StoredSetting::ConflictPolicy {
+            conflict_policy: namespace::format_policy(proposed),
+        }),
         change
             .default_consistency
             .clone()
@@ -358,17 +467,17 @@ fn settings_to_write(
 fn bucket_error(rejection: BucketRejection) -> RegionError {
     let reason = rejection.to_string();
     match rejection {
-        BucketRejection::Exists => RegionError::Conflict(reason),
+        BucketRejection::Exists | BucketRejection::ObjectLock => RegionError::Conflict(reason),
         BucketRejection::NotFound => RegionError::NotFound(reason),
         BucketRejection::TooLarge(_) => RegionError::Invalid(reason),
     }
 }
 
 fn wrong_region_error(decider: Decider) -> RegionError {
-    let region = decider.region();
+    let (region, advice) = (decider.region(), decider.advice());
     RegionError::unavailable(format!(
         "the namespace configuration can only be changed by {region}, {decider}: send the \
-         request there; {UNAVAILABLE_HINT}"
+         request there; {advice}"
     ))
 }
 

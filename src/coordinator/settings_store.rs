@@ -15,7 +15,7 @@ use crate::model::idempotency::Idempotency;
 use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::{RecordId, Version};
 use crate::model::request::{
     Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
@@ -147,7 +147,7 @@ impl SettingsStore {
 
     /// Returns the ETags of system records from the store. Waits until the in-memory catalog has
     /// caught up with these versions.
-    async fn system_tags<const N: usize>(
+    pub(super) async fn system_tags<const N: usize>(
         &self,
         records: &[RecordId; N],
     ) -> Result<[Option<String>; N], RegionError> {
@@ -240,7 +240,7 @@ pub(super) async fn store_settings(
 }
 
 /// Builds a conditional write of a JSON system record.
-fn system_write(
+pub(super) fn system_write(
     record: RecordId,
     payload: Vec<u8>,
     tag: Option<String>,

@@ -6,22 +6,27 @@ use tokio::time::timeout_at;
 
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::Execution;
+use crate::coordinator::locks::LockClock;
 use crate::coordinator::replicas::Replicas;
 use crate::model::erasure::Vectors;
 use crate::model::errors::RegionError;
 use crate::model::ids::Namespace;
 use crate::model::partition_set::PartitionScope;
-use crate::model::request::Transaction;
+use crate::model::request::{Transaction, WriteRejection};
 use crate::model::results::QueryResult;
 use crate::partition::PartitionHandle;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::region::{LeaderWrites, WriteRequirement};
+use crate::telemetry::counts::NodeCounters;
 use crate::telemetry::tracer::WriteTrace;
 use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
 
 /// Submits transactions to partitions, and waits for pending writes.
 pub(crate) struct Writer {
     pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) counters: Arc<NodeCounters>,
+    pub(crate) peers: Arc<PeerRegions>,
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     /// Indexed by partition ID.
@@ -50,6 +55,11 @@ impl Writer {
         }
         let mut transaction = transaction.clone();
         transaction.postpone(execution.started_at.elapsed());
+        if transaction.is_for_objects() {
+            let (clock, peers) = (&*self.clock, &*self.peers);
+            let is_home = matches!(reliance, WriteRequirement::Home);
+            LockClock { clock, peers }.prepare(&self.namespaces, &mut transaction, is_home)?;
+        }
         transaction.set_generation(stored);
         transaction.set_policy(execution.policy(&self.namespaces));
         let mut admission = execution.admission.clone();
@@ -68,9 +78,11 @@ impl Writer {
                 timeout_at(execution.deadline, handle.write(None, transaction, admission)).await
             }
         };
-        Ok(QueryResult::Written(
-            written.map_err(|_| execution.unknown_outcome_error())??,
-        ))
+        let written = written.map_err(|_| execution.unknown_outcome_error())??;
+        if matches!(&written.outcome, Err(batch) if matches!(batch.rejection, WriteRejection::Locked(_))) {
+            self.counters.lock_rejections.increment();
+        }
+        Ok(QueryResult::Written(written))
     }
 
     /// Waits until all writes already received by this region's partition leaders have committed or

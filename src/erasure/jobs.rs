@@ -5,18 +5,21 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::Notify;
 
+use crate::catalog::scope::EngineScope;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::writer::Writer;
 use crate::erasure::records::ErasureRecords;
 use crate::model::access::Grant;
 use crate::model::erasure::{
-    Erasure, ErasureId, Job, Part, Receipt, RegionProgress, RegionState, RegionStatus, Scope, Stage,
+    Erasure, ErasureId, Job, Keys, Part, Receipt, RegionProgress, RegionState, RegionStatus, Scope, Stage,
+    Vectors,
 };
 use crate::model::errors::RegionError;
 use crate::model::ids::RegionId;
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::placement::Placement;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::entropy::Entropy;
 use crate::storage::NodeChunks;
@@ -61,6 +64,9 @@ impl From<(ErasureId, Receipt)> for ErasureView {
 /// Starts and lists erasures.
 pub(crate) struct Erasures {
     pub(crate) records: Arc<ErasureRecords>,
+    pub(crate) engine: EngineScope,
+    /// The global engine's records. `None` in the global engine itself.
+    pub(crate) global_records: Option<ErasureRecords>,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) entropy: Arc<dyn Entropy>,
     pub(crate) groups: Arc<GroupTable>,
@@ -78,8 +84,39 @@ impl Erasures {
                 "this region is not an active member of the cluster, so nothing was changed: use another region",
             ));
         }
+        self.check_engine(&scope)?;
+        self.writer.namespaces.check_no_object_lock(&scope.namespace)?;
         let vectors = self.writer.settled_vectors().await?;
         check_limits(&self.records.pending()?.erasures, &scope)?;
+        let id = ErasureId::new(self.clock.now(), self.entropy.next_u64());
+        self.start(id, scope, vectors).await
+    }
+
+    /// Rejects an erasure that would store a key outside its placement, and miss its records.
+    fn check_engine(&self, Scope { namespace, keys }: &Scope) -> Result<(), RegionError> {
+        if *keys == Keys::All {
+            return Ok(());
+        }
+        if !namespace.is_whole_tenant() {
+            return self.engine.check_read(namespace);
+        }
+        match self
+            .engine
+            .global_namespaces
+            .bindings
+            .placed(namespace.as_tenant())
+            .is_empty()
+        {
+            true => Ok(()),
+            false => Err(RegionError::Conflict(
+                "a key or prefix cannot be erased across a tenant that has placed namespaces, so \
+                 nothing was changed: erase it in each namespace"
+                    .to_owned(),
+            )),
+        }
+    }
+
+    async fn start(&self, id: ErasureId, scope: Scope, vectors: Vectors) -> Result<ErasureView, RegionError> {
         let (identity, now) = (&self.records.identity, self.clock.now());
         let job = Job {
             scope,
@@ -87,13 +124,17 @@ impl Erasures {
             requested_at: now,
             regions: self.records.writers(),
         };
-        let id = ErasureId::new(now, self.entropy.next_u64());
         let mut erasure = Erasure::new(id, job.clone(), identity.partitions);
-        let parts = [
+        let mut parts = vec![
             Part::Job(job),
             Part::Cutoff(identity.region, erasure.cutoff_from(identity.region, vectors)),
             Part::Region(identity.region, self.progress(&erasure)),
         ];
+        // Bindings are ignored, because a placement can still have the files of a dropped namespace.
+        if erasure.job.scope.keys == Keys::All {
+            let placements = self.records.peers.list().placements().iter();
+            parts.extend(placements.map(|placement| Part::Placement(placement.id, None)));
+        }
         self.records.write(id, &parts, &[]).await?;
         parts.into_iter().for_each(|part| erasure.add(part));
         Ok(self.view(&erasure))
@@ -146,13 +187,63 @@ impl Erasures {
         let _ = self.replicas.catch_up_with_region(scope).await;
     }
 
+    /// Returns the placements that still have a copy and have not completed an erasure.
+    fn awaited_placements(&self, erasure: &Erasure) -> Vec<&Placement> {
+        let placements = self.records.peers.list().placements().iter();
+        placements
+            .filter(|placement| erasure.awaits(placement.id) && !placement.members.is_empty())
+            .collect()
+    }
+
+    /// Starts the global erasures that this placement must repeat, and reports their receipts.
+    async fn repeat_global(&self, pending: &[Erasure]) -> Result<(), RegionError> {
+        let (Some(placement), Some(global)) = (self.engine.placement, &self.global_records) else {
+            return Ok(());
+        };
+        let (local, members) = (self.records.identity.region, self.records.writers());
+        for erasure in global.pending()?.erasures {
+            let id = erasure.id;
+            if !erasure.awaits(placement) || erasure.executor(&members) != Some(local) {
+                continue;
+            }
+            if let Some((_, receipt)) = self.records.receipt(id)? {
+                global
+                    .write(id, &[Part::Placement(placement, Some(receipt))], &[])
+                    .await?;
+            } else if pending.iter().all(|started| started.id != id)
+                && self
+                    .writer
+                    .namespaces
+                    .check_no_object_lock(&erasure.job.scope.namespace)
+                    .is_ok()
+            {
+                let vectors = self.writer.settled_vectors().await?;
+                self.start(id, erasure.job.scope, vectors).await?;
+            }
+        }
+        Ok(())
+    }
+
     fn view(&self, erasure: &Erasure) -> ErasureView {
+        let mut regions = erasure.status(&self.records.regions());
+        for placement in self.awaited_placements(erasure) {
+            let (name, id) = (placement.id.name, erasure.id);
+            for status in regions
+                .iter_mut()
+                .filter(|status| placement.is_linked(&status.region))
+            {
+                (status.state, status.completed_at) = (RegionState::Unconfirmed, None);
+                let reason =
+                    format!("placement {name} has not finished: see `atoll erase status {name}.{id}`");
+                status.waiting_for.push(reason);
+            }
+        }
         ErasureView {
             id: erasure.id,
             job: erasure.job.clone(),
             is_complete: false,
             rows: erasure.rows(),
-            regions: erasure.status(&self.records.regions()),
+            regions,
         }
     }
 
@@ -171,7 +262,15 @@ impl Erasures {
     async fn advance(&self, erasure: &Erasure) -> Result<(), RegionError> {
         let (local, members) = (self.records.identity.region, self.records.regions());
         let is_executor = erasure.executor(&members) == Some(local);
-        if let Some(receipt) = erasure.receipt(&members).filter(|_| is_executor) {
+        // A placement that this node has not received yet must not be mistaken for a deleted one.
+        let epoch = self.records.peers.list().epoch();
+        let may_complete = is_executor
+            && erasure
+                .placements
+                .keys()
+                .all(|placement| placement.created <= epoch)
+            && self.awaited_placements(erasure).is_empty();
+        if let Some(receipt) = erasure.receipt(&members).filter(|_| may_complete) {
             let job = key_of(erasure.id, &Part::Job(erasure.job.clone()));
             self.records
                 .write(erasure.id, &[Part::Receipt(receipt)], &[job])
@@ -252,6 +351,7 @@ impl Worker for JobWorker {
             for erasure in &pending.erasures {
                 result = result.and(erasures.advance(erasure).await);
             }
+            result = result.and(erasures.repeat_global(&pending.erasures).await);
             pending.obsolete.truncate(OBSOLETE_RECORDS_MAX);
             if !pending.obsolete.is_empty() {
                 result = result.and(erasures.records.delete(&pending.obsolete).await);

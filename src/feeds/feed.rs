@@ -39,7 +39,7 @@ pub(crate) enum Start {
 
 /// A reader of the changes to one namespace.
 pub(crate) struct Feed {
-    feeds: Arc<Feeds>,
+    pub(crate) feeds: Arc<Feeds>,
     selector: Selector,
     cursor: Cursor,
     watch: Watch,
@@ -148,6 +148,7 @@ impl Feed {
     fn check_namespace(&self) -> Result<(), RegionError> {
         let Feeds { namespaces, log, .. } = &*self.feeds;
         namespaces.restore.check_complete()?;
+        self.feeds.scope.check_read(&self.selector.namespace)?;
         if let Some(reason) = log.peers.list().exclusion(&log.identity.region) {
             return Err(RegionError::unavailable(reason));
         }

@@ -11,6 +11,7 @@ use crate::model::change::Content;
 use crate::model::feed::{Event, Resolution, Value};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{RegionId, SubKey};
+use crate::model::placement::PlacementId;
 use crate::model::record::{RecordType, Version};
 use crate::model::results::ObjectView;
 use crate::ports::clock::format_wall_time;
@@ -92,6 +93,8 @@ struct Contents<'a> {
     version: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    floor: Option<i64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     siblings: Vec<Self>,
 }
@@ -116,10 +119,10 @@ struct Object<'a> {
 
 impl<'a> Change<'a> {
     /// Converts an event. `namespace` is the name by which the recipient refers to the namespace.
-    pub(crate) fn new(event: &'a Event, namespace: &'a str) -> Self {
+    pub(crate) fn new(event: &'a Event, namespace: &'a str, placement: Option<PlacementId>) -> Self {
         let record = &event.row.record;
         let source = event.change.map(|change| Source::Log {
-            id: change.to_string(),
+            id: change.event_id(placement),
             region: change.dot.replica.region,
             hlc: change.hlc.to_string(),
             time: format_timestamp(change.hlc),
@@ -159,6 +162,13 @@ impl<'a> Contents<'a> {
                 };
             }
             Value::Object(object) => return Self::object(object),
+            Value::Bounded { value, floor } => {
+                return Self {
+                    data: to_raw_value(value).ok().map(Data::Value),
+                    floor: Some(*floor),
+                    ..Self::default()
+                };
+            }
             Value::Member { expires_at } => (None, expires_at),
             Value::Counter { value, expires_at } => (to_raw_value(value).ok(), expires_at),
             Value::Flag { enabled, expires_at } => (to_raw_value(enabled).ok(), expires_at),
@@ -185,6 +195,7 @@ impl<'a> Contents<'a> {
             content_type: Some(&content.content_type),
             version: Some(version.to_string()),
             expires_at: content.expires_at.map(format_wall_time),
+            floor: None,
             siblings: Vec::new(),
         }
     }

@@ -8,12 +8,14 @@ use parking_lot::Mutex;
 use crate::catalog::consumers::{ConsumerCatalog, ConsumerStatus};
 use crate::catalog::iam_values;
 use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::scope::EngineScope;
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::region_log::{Frontier, RegionLog};
 use crate::model::errors::RegionError;
 use crate::model::feed::Cursor;
 use crate::model::ids::{ConsumerName, Namespace};
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::placement::PlacementId;
 use crate::ports::clock::Clock as _;
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use crate::wire::consumer::{self, Consumer, ConsumerId};
@@ -31,6 +33,8 @@ const STORED_CURSOR_BYTES_MAX: usize = 64 * 1024;
 
 /// Opens change feeds and stores the cursors of named consumers.
 pub(crate) struct Feeds {
+    pub(crate) scope: EngineScope,
+    pub(crate) placement: Option<PlacementId>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) consumers: Arc<ConsumerCatalog>,
     pub(crate) log: Arc<RegionLog>,
@@ -93,8 +97,9 @@ impl Feeds {
     }
 
     fn cursor_scope(&self, namespace: &Namespace) -> String {
+        let engine = self.placement.map(|id| format!(":{id}")).unwrap_or_default();
         format!(
-            "{}:{}:{}",
+            "{}:{}:{}{engine}",
             self.log.identity.cluster,
             self.namespaces.restore.id(),
             namespace.plain_name()
@@ -114,7 +119,8 @@ impl Feeds {
         cursor.ok_or_else(|| {
             RegionError::Invalid(
                 "the cursor was altered, or belongs to another namespace or cluster: pass the cursor \
-                 of a checkpoint from this feed, or start from a snapshot if the cluster was restored"
+                 of a checkpoint from this feed, or start from a snapshot if the cluster was restored \
+                 or the namespace has a new placement"
                     .to_owned(),
             )
         })

@@ -8,12 +8,16 @@ use parking_lot::Mutex;
 use crate::health::monitor::{HealthMonitor, HealthReport};
 use crate::health::overview::{Leaderless, RegionOverview, join_node_names, overview};
 use crate::health::scrub::ScrubState;
-use crate::model::health::HealthInputs;
+use crate::health::status::StatusReporter;
+use crate::model::health::{HealthInputs, RegionState};
+use crate::model::placement::PlacementName;
+use crate::model::region_list::MemberState;
 use crate::model::replication::resync::ResyncProgress;
 use crate::model::tick::Tick;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::storage::Database;
 use crate::supervision::{ActivityStatus, Registry};
+use crate::topology::counterparts::Counterparts;
 use crate::topology::group_table::{GroupTable, SuspectedFailures};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::link::QUARANTINE;
@@ -24,6 +28,9 @@ use crate::topology::peer_regions::PeerRegions;
 
 /// Text that follows the name of a failing worker in a health reason.
 pub(crate) const WORKER_FAILING: &str = " is failing: see `atoll worker list`";
+
+/// Returns the placements whose engine should run on this node but does not, with the reasons.
+type PendingPlacements = Box<dyn Fn() -> Vec<(PlacementName, String)> + Send + Sync>;
 
 /// Samples the node and passes the result to the [`HealthMonitor`].
 pub struct HealthChecker {
@@ -37,6 +44,9 @@ pub struct HealthChecker {
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) scrub: Arc<ScrubState>,
     pub(crate) workers: Registry,
+    /// Empty in a placement engine.
+    pub(crate) placements: Counterparts<StatusReporter>,
+    pub(crate) pending_placements: PendingPlacements,
     pub(crate) resync_progress: Arc<Mutex<ResyncProgress>>,
     /// Limit on the total size of the partition logs.
     pub(crate) log_retention_bytes: u64,
@@ -93,10 +103,15 @@ impl HealthChecker {
         blockers.extend(lost_majority(&region.failures));
         let failing = self.workers.failing();
         blockers.extend(worker_reasons(&failing, true));
+        let mut warnings = worker_reasons(&failing, false);
+        let (local, peers) = (self.identity.region, &self.peers);
+        let takeover = peers.takeover.observe(local, peers, &self.partitions, now);
+        warnings.extend(takeover.map(str::to_owned));
+        warnings.extend(self.placement_warnings());
         let inputs = HealthInputs {
             is_empty,
             blockers,
-            warnings: worker_reasons(&failing, false),
+            warnings,
             commit,
             missing: self.missing_changes(),
             diverged: self
@@ -111,6 +126,25 @@ impl HealthChecker {
             peers: self.peers.voters().iter().map(sample_peer).collect(),
         };
         (inputs, clock_error_ms)
+    }
+
+    /// Describes the failed placement engines. They are only warnings, because the node must keep
+    /// receiving requests for all other data.
+    fn placement_warnings(&self) -> impl Iterator<Item = String> {
+        let pending = (self.pending_placements)().into_iter();
+        let pending =
+            pending.map(|(name, reason)| format!("the engine of placement {name} is not running: {reason}"));
+        let unhealthy = self
+            .placements
+            .running()
+            .into_iter()
+            .filter_map(|(name, engine)| {
+                // An engine is fenced briefly before it stops, at the end of a planned removal.
+                let is_member = engine.checker.peers.local_state() == Some(MemberState::Active);
+                let is_unhealthy = is_member && engine.checker.check().state == RegionState::Unhealthy;
+                is_unhealthy.then(|| format!("the engine of placement {name} is unhealthy"))
+            });
+        pending.chain(unhealthy)
     }
 
     /// Describes the progress of a resync, and of this region's admission to the cluster.

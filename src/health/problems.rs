@@ -16,6 +16,10 @@ const FALLBACK: &str = "Check the node's log, and see docs/operations/troublesho
 /// Phrases of health reasons and their remedies. The first match applies. Reasons are matched as
 /// text because nodes exchange them as text.
 const REMEDIES: &[(&str, &str)] = &[
+    (
+        "engine of placement",
+        "Run `atoll status` against the node, and see docs/operations/placements.md.",
+    ),
     ("writes are rejected", DISK),
     ("writes are failing", DISK),
     ("waiting for the disk", DISK),

@@ -1,5 +1,6 @@
 //! Builds a node's status and health reports from its state tables.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -11,11 +12,12 @@ use crate::health::overview::{Leaderless, RegionNodeStatus};
 use crate::model::health::RegionState;
 use crate::model::ids::{ClusterName, NodeId, RegionId};
 use crate::model::limits;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Credentials;
 use crate::ports::store::DiskSpace;
 use crate::storage::NodeChunks;
+use crate::supervision::ActivityStatus;
 use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PurgeBacklog;
 use crate::topology::peer_region::PeerRegion;
@@ -58,6 +60,17 @@ pub struct StatusView {
     pub disk: Option<DiskSpace>,
     pub resync: Option<ResyncStatus>,
     pub requests: RequestTotals,
+    pub placements: Vec<PlacementStatus>,
+}
+
+/// The health of a placement's engine on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PlacementStatus {
+    pub name: String,
+    /// `healthy`, `degraded`, `unhealthy`, `recovering` or `stopped`.
+    pub state: String,
+    /// Reasons why the state is not `healthy`.
+    pub reasons: Vec<String>,
 }
 
 /// The progress of a node's resync, in partitions.
@@ -112,7 +125,11 @@ impl StatusReporter {
         let region = checker.overview();
         let health = checker.monitor.region_health(&report, checker.clock.tick());
         let resync = checker.resync_progress.lock().counts();
-        let missing_chunks = self.chunks.backlog().estimated_count();
+        // Operators wait for this count to reach zero before they stop a removed node.
+        let mut missing_chunks = self.chunks.backlog().estimated_count();
+        for (_, engine) in checker.placements.running() {
+            missing_chunks += engine.chunks.backlog().estimated_count();
+        }
         let stored = self.chunks.stored().usage();
         // Assume that missing chunks have the same average size as stored ones.
         let chunk_bytes = stored.bytes.checked_div(stored.chunks);
@@ -135,10 +152,43 @@ impl StatusReporter {
             nodes: region.nodes,
             leaderless: region.leaderless,
             peers: self.peers(),
+            placements: self.placements(),
             disk: checker.database.store.disk_space(),
             resync: resync.map(|(done, total)| ResyncStatus { done, total }),
             requests,
         }
+    }
+
+    fn placements(&self) -> Vec<PlacementStatus> {
+        let mut states = BTreeMap::new();
+        for (name, engine) in self.checker.placements.running() {
+            let report = engine.checker.check();
+            states.insert(name, (report.state.name(), report.reasons));
+        }
+        for (name, reason) in (self.checker.pending_placements)() {
+            states.insert(name, ("stopped", vec![reason]));
+        }
+        states
+            .into_iter()
+            .map(|(name, (state, reasons))| PlacementStatus {
+                name: name.to_string(),
+                state: state.to_owned(),
+                reasons,
+            })
+            .collect()
+    }
+
+    /// Returns the supervised activities, including those of the node's placement engines.
+    pub(crate) fn workers(&self) -> Vec<ActivityStatus> {
+        let mut workers = self.checker.workers.snapshot();
+        for (name, engine) in self.checker.placements.running() {
+            workers.extend(engine.workers().into_iter().map(|worker| ActivityStatus {
+                path: format!("placement/{name}/{}", worker.path),
+                name: format!("placement/{name}/{}", worker.name),
+                ..worker
+            }));
+        }
+        workers
     }
 
     /// Returns the state of the other regions as observed by this node.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, SubKey};
 use crate::model::limits;
+use crate::model::lock::DefaultRetention;
 use crate::model::object::upload_bucket;
 use crate::model::search::Search;
 
@@ -47,10 +48,18 @@ pub const RESTRICT_PUBLIC_BUCKETS: &str = "RestrictPublicBuckets";
 /// Name of the document that holds the bucket's lifecycle rules. See
 /// [`Rule`](crate::model::lifecycle::Rule).
 pub const LIFECYCLE: &str = "lifecycle";
+/// Name of the document whose presence enables Object Lock. It holds the [`DefaultRetention`], or
+/// is empty.
+pub const OBJECT_LOCK: &str = "object_lock";
 /// Name of the document that holds the notification rules.
 pub const NOTIFICATION: &str = "notification";
+/// Name of the document that holds the default server-side encryption.
+pub const ENCRYPTION: &str = "encryption";
 /// Name of the document that holds the bucket's tags.
 pub const TAGS: &str = "tags";
+/// Name of the bucket document that stores the location constraint. Clients compare the location
+/// with their configured region.
+pub const LOCATION: &str = "location";
 /// Name of the empty document whose presence enables the search index.
 pub const SEARCH_INDEX: &str = "search_index";
 
@@ -100,6 +109,16 @@ impl Bucket {
         upload_bucket(upload).is_some_and(|id| id != self.id)
     }
 
+    #[must_use]
+    pub fn has_object_lock(&self) -> bool {
+        self.documents.contains_key(OBJECT_LOCK)
+    }
+
+    #[must_use]
+    pub fn default_retention(&self) -> Option<DefaultRetention> {
+        DefaultRetention::parse(self.documents.get(OBJECT_LOCK)?)
+    }
+
     /// Returns whether ACLs are enabled for the bucket.
     #[must_use]
     pub fn acls_enabled(&self) -> bool {
@@ -138,6 +157,8 @@ pub enum BucketRejection {
     NotFound,
     #[error("the bucket's configuration documents would total {0} bytes, which exceeds the limit of {max}", max = limits::BUCKET_DOCUMENTS_BYTES_MAX)]
     TooLarge(usize),
+    #[error("Object Lock requires versioning, and neither can be disabled once Object Lock is enabled")]
+    ObjectLock,
 }
 
 impl BucketChange {
@@ -150,11 +171,21 @@ impl BucketChange {
         }
     }
 
+    /// Returns whether the change enables or configures Object Lock.
+    #[must_use]
+    pub fn sets_object_lock(&self) -> bool {
+        match self {
+            Self::Create(bucket) => bucket.has_object_lock(),
+            Self::Change { documents, .. } => documents.contains_key(OBJECT_LOCK),
+            Self::Delete => false,
+        }
+    }
+
     /// Returns the bucket after this change, or `None` if the change deletes it.
     ///
     /// # Errors
-    /// Returns [`BucketRejection`] when creating an existing bucket, changing a missing bucket, or
-    /// exceeding the document size limit.
+    /// Returns [`BucketRejection`] when creating an existing bucket, changing a missing bucket,
+    /// undermining Object Lock, or exceeding the document size limit.
     pub fn applied_to(&self, current: Option<&Bucket>) -> Result<Option<Bucket>, BucketRejection> {
         let bucket = match (self, current) {
             (Self::Create(_), Some(_)) => return Err(BucketRejection::Exists),
@@ -180,6 +211,10 @@ impl BucketChange {
                 bucket
             }
         };
+        let is_protected = bucket.has_object_lock() && bucket.versioning == Versioning::Enabled;
+        if !is_protected && (bucket.has_object_lock() || current.is_some_and(Bucket::has_object_lock)) {
+            return Err(BucketRejection::ObjectLock);
+        }
         let documents = bucket.documents.iter();
         let bytes: usize = documents.map(|(name, text)| name.len() + text.len()).sum();
         // `>`: the limit is inclusive.

@@ -13,13 +13,24 @@ pub enum Decider {
     Home(RegionId),
     /// The region that a majority elected to assign the first home region (decision 0065).
     Arbiter(RegionId),
+    /// The oldest member of the cluster, which changes all bindings (decision 0086).
+    Binder(RegionId),
 }
 
 impl Decider {
     #[must_use]
     pub fn region(self) -> RegionId {
         match self {
-            Self::Home(region) | Self::Arbiter(region) => region,
+            Self::Home(region) | Self::Arbiter(region) | Self::Binder(region) => region,
+        }
+    }
+
+    /// Returns the advice for a client if the region is unavailable.
+    #[must_use]
+    pub fn advice(self) -> &'static str {
+        match self {
+            Self::Home(_) | Self::Arbiter(_) => UNAVAILABLE_HINT,
+            Self::Binder(_) => "try again, or evict the region if it is permanently lost",
         }
     }
 }
@@ -30,6 +41,7 @@ impl fmt::Display for Decider {
         f.write_str(match self {
             Self::Home(_) => "the namespace's home region, the only region that can change its configuration",
             Self::Arbiter(_) => "the region that was elected to assign the namespace's first home region",
+            Self::Binder(_) => "the region that assigns namespaces and tenants to placements",
         })
     }
 }

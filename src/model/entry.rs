@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::change::EncodedCommit;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::{IdempotencyRecord, IdempotencyScope};
+use crate::model::ids::Incarnation;
 use crate::model::repair::RowRepair;
 use crate::model::replication::retention::LogTruncation;
 
@@ -35,6 +36,8 @@ pub struct Entry {
     pub repairs: Vec<RowRepair>,
     /// A step of a resync from another region. An entry with a resync step does nothing else.
     pub resync_step: Option<ResyncStep>,
+    /// A new value for the partition state's `lost_incarnation`.
+    pub lost_incarnation: Option<Incarnation>,
     /// 64-bit digest of the leader's rows before this entry. A node with a different digest has
     /// diverged from the committed state.
     pub digest: u64,
@@ -49,6 +52,7 @@ impl Entry {
             aged,
             repairs,
             resync_step,
+            lost_incarnation,
             at: _,
             commits: _,
             digest: _,
@@ -58,6 +62,7 @@ impl Entry {
             && aged.is_empty()
             && repairs.is_empty()
             && resync_step.is_none()
+            && lost_incarnation.is_none()
     }
 }
 

@@ -5,6 +5,9 @@
 //!    records a version vector that covers those deletes, called the *barrier*.
 //! 3. Each node applies the barriers and clears its logs. It then removes unreferenced chunks and
 //!    compacts its files, once every node of its region has been cleared.
+//!
+//! A global erasure of all keys of a tenant or namespace is repeated in every placement under the
+//! same ID, and completes only after every placement has reported its receipt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -15,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use crate::model::access::Grant;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, NodeId, PartitionCount, PartitionId, RegionId};
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
+use crate::model::placement::PlacementId;
 use crate::model::record::RecordId;
 use crate::model::vector::VersionVector;
 
@@ -170,6 +174,8 @@ pub enum Part {
     Node(NodeId, NodeProgress),
     Region(RegionId, RegionProgress),
     Receipt(Receipt),
+    /// A placement that must repeat the erasure. The placement later adds its receipt.
+    Placement(PlacementId, Option<Receipt>),
 }
 
 /// The state of an erasure in one region.
@@ -206,6 +212,7 @@ pub struct Erasure {
     pub deletions: BTreeMap<NodeId, BTreeMap<PartitionId, Deletion>>,
     pub nodes: BTreeMap<NodeId, NodeProgress>,
     pub regions: BTreeMap<RegionId, RegionProgress>,
+    pub placements: BTreeMap<PlacementId, Option<Receipt>>,
     /// The result of [`Scope::partitions`].
     pub partitions: Vec<PartitionId>,
 }
@@ -221,6 +228,7 @@ impl Erasure {
             deletions: BTreeMap::new(),
             nodes: BTreeMap::new(),
             regions: BTreeMap::new(),
+            placements: BTreeMap::new(),
         }
     }
 
@@ -231,6 +239,7 @@ impl Erasure {
             Part::Deletions(node, deletions) => drop(self.deletions.insert(node, deletions)),
             Part::Node(node, progress) => drop(self.nodes.insert(node, progress)),
             Part::Region(region, progress) => drop(self.regions.insert(region, progress)),
+            Part::Placement(id, receipt) => drop(self.placements.insert(id, receipt)),
             Part::Job(_) | Part::Receipt(_) => {}
         }
     }
@@ -318,7 +327,24 @@ impl Erasure {
     #[must_use]
     pub fn rows(&self) -> u64 {
         let deletions = self.deletions.values().flat_map(BTreeMap::values);
-        deletions.fold(0, |rows: u64, deletion| rows.saturating_add(deletion.rows))
+        let placed = self.placements.values().flatten().map(|receipt| receipt.rows);
+        deletions
+            .map(|deletion| deletion.rows)
+            .chain(placed)
+            .fold(0, u64::saturating_add)
+    }
+
+    /// Returns whether a placement must repeat the erasure and has not reported its receipt.
+    #[must_use]
+    pub fn awaits(&self, placement: PlacementId) -> bool {
+        self.placements.get(&placement).is_some_and(Option::is_none)
+    }
+
+    /// Returns the time at which a region completed the erasure, including in its placements.
+    fn completed_at(&self, region: &RegionId) -> Option<WallTime> {
+        let receipts = self.placements.values().flatten();
+        let placed = receipts.filter_map(|receipt| receipt.regions.get(region).copied());
+        Some(placed.fold(self.regions.get(region)?.completed_at?, Ord::max))
     }
 
     #[must_use]
@@ -337,7 +363,7 @@ impl Erasure {
     /// Returns the receipt if all of `members` have completed the erasure.
     #[must_use]
     pub fn receipt(&self, members: &BTreeSet<RegionId>) -> Option<Receipt> {
-        let completed = |region: &RegionId| Some((*region, self.regions.get(region)?.completed_at?));
+        let completed = |region: &RegionId| Some((*region, self.completed_at(region)?));
         Some(Receipt {
             regions: members.iter().map(completed).collect::<Option<_>>()?,
             job: self.job.clone(),
@@ -365,7 +391,7 @@ impl Erasure {
             RegionStatus {
                 region: *region,
                 state,
-                completed_at: progress.completed_at,
+                completed_at: self.completed_at(region),
                 waiting_for,
             }
         };

@@ -9,8 +9,10 @@ use crate::model::change::{ChangeMeta, Content, Delta};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Namespace, PartitionId, SubKey};
 use crate::model::object::{ObjectValue, is_version};
+use crate::model::placement::PlacementId;
 use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::results::ObjectView;
+use crate::model::rows::bounded::BoundedDelta;
 use crate::model::rows::{LosingVersion, Row};
 use crate::model::vector::{Dot, VersionVector};
 
@@ -87,6 +89,10 @@ pub enum Value {
         expires_at: Option<WallTime>,
     },
     Object(ObjectView),
+    Bounded {
+        value: i128,
+        floor: i64,
+    },
 }
 
 /// The effect of a change without conflicts on its row's [`Value`].
@@ -137,6 +143,10 @@ impl Effect {
             Delta::ObjectPut { .. } | Delta::CounterTotals { .. } | Delta::CounterFloors { .. } => {
                 return Self::Updates;
             }
+            Delta::Bounded(delta) => match **delta {
+                BoundedDelta::Update { added: 0, .. } => return Self::Invisible,
+                _ => return Self::Updates,
+            },
             // The parts of a dropped set or map are reported when they are purged.
             Delta::Drop(_)
             | Delta::Purge(_)
@@ -155,6 +165,15 @@ pub struct ChangeId {
     pub partition: PartitionId,
     pub dot: Dot,
     pub hlc: Hlc,
+}
+
+impl ChangeId {
+    /// Returns the ID by which receivers discard duplicates. It includes the placement, because
+    /// each engine has its own sequence numbers.
+    #[must_use]
+    pub fn event_id(self, placement: Option<PlacementId>) -> String {
+        placement.map_or_else(|| self.to_string(), |placement| format!("{placement}:{self}"))
+    }
 }
 
 /// The value that a row has after a change, or in a snapshot.

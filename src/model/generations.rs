@@ -67,7 +67,7 @@ pub fn deletion_of(id: RowId, row: &Row) -> Option<WriteRequest> {
         // The sweep of the set or map removes its marker.
         Row::Dropped(_) => false,
         Row::Object(row) => !matches!(row.visible()?.value, ObjectValue::Tombstone { .. }),
-        Row::Flag(_) | Row::Member(_) | Row::Field(_) | Row::Upload(_) => true,
+        Row::Flag(_) | Row::Bounded(_) | Row::Member(_) | Row::Field(_) | Row::Upload(_) => true,
     };
     let operation = has_value.then(|| Operation::deleting(&id))?;
     let record = id.record;

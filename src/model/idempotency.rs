@@ -9,10 +9,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::hlc::WallTime;
-use crate::model::ids::Namespace;
+use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::record::Version;
-use crate::model::request::{Applied, BatchRejection};
+use crate::model::request::{Applied, BatchRejection, WriteRejection};
 use crate::model::usage::QuotaExceeded;
 
 /// The `Idempotency-Key` of a request: visible ASCII and spaces, 1 to 128 bytes.
@@ -88,6 +88,9 @@ pub struct Idempotency {
     pub scope: IdempotencyScope,
     /// Hash of the request's contents.
     pub fingerprint: Fingerprint,
+    /// If set, the transaction is not executed. Instead, an unused key is pinned to this region,
+    /// which must execute all attempts (decision 0082). Boxed to keep ordinary requests small.
+    pub pin_to: Option<Box<RegionId>>,
 }
 
 /// Identifies a stored outcome within a partition. Idempotency keys are scoped to a namespace.
@@ -205,6 +208,15 @@ pub struct WriteResult {
 }
 
 impl WriteResult {
+    /// Returns the region that must execute the write, if its idempotency key is pinned.
+    #[must_use]
+    pub fn pinned_region(&self) -> Option<RegionId> {
+        match self.outcome.as_ref().err()?.rejection {
+            WriteRejection::Pinned(region) => Some(region),
+            _ => None,
+        }
+    }
+
     /// Returns the version of the last change, or `None` if nothing changed.
     #[must_use]
     pub fn version(&self) -> Option<Version> {

@@ -14,7 +14,8 @@ use crate::model::hlc::WallTime;
 use crate::model::limits;
 
 pub use label::{
-    BackupName, ClusterName, ConsumerName, NodeId, ProviderName, RegionId, SinkName, Tenant, Zone,
+    BackupName, ClusterName, ConsumerName, HandlerName, KmsKeyName, NodeId, PlacementName, ProviderName,
+    RegionId, SinkName, Tenant, Zone,
 };
 pub use namespace::Namespace;
 

@@ -4,12 +4,14 @@
 
 mod access;
 mod clients;
+mod merges;
 mod nodes;
 mod objects;
 mod storage;
 
 pub use access::*;
 pub use clients::*;
+pub use merges::*;
 pub use nodes::*;
 pub use objects::*;
 pub use storage::*;

@@ -167,6 +167,18 @@ pub enum Mutation {
     ResumeWithoutRewind,
     /// A change feed reports the value of a change that lost a conflict.
     FeedIgnoresConflicts,
+    /// A region decrements a bounded counter with rights that other regions hold.
+    SpendForeignRights,
+    /// A region takes over the rights of an incarnation whose decrements may have been lost.
+    InheritLostRights,
+    /// A spoke routes only through its first hub, even if that hub has failed.
+    IgnoreFallbackHubs,
+    /// A secondary forwards a write without pinning its idempotency key to the primary.
+    ForwardWithoutPin,
+    /// Every region changes locks and removes versions by itself, without a majority of regions.
+    DecideLocksLocally,
+    /// A retention period ends according to the local clock alone.
+    EndLockByLocalClock,
 }
 
 #[cfg(feature = "simulation")]

@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::binding::BindingChange;
 use crate::model::bucket::{self, Bucket, BucketChange, BucketRejection};
 use crate::model::change::ConflictPolicy;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
+use crate::model::merge::MergeHandler;
 use crate::model::rate_limit::RateLimit;
 use crate::model::usage::Quota;
 use crate::model::vector::VersionVector;
@@ -27,6 +29,9 @@ pub struct Takeover {
 pub struct NamespaceChange {
     /// New value for [`NamespaceConfiguration::conflict_policy`].
     pub conflict_policy: Option<ConflictPolicy>,
+    /// New value for [`NamespaceConfiguration::merge_handler`]. Ignored unless
+    /// [`Self::conflict_policy`] is set.
+    pub merge_handler: Option<Arc<MergeHandler>>,
     /// New value for [`NamespaceConfiguration::home_region`]. `Some(None)` clears it.
     pub home_region: Option<Option<RegionId>>,
     /// New value for [`NamespaceConfiguration::writes_at_home`].
@@ -50,6 +55,9 @@ pub struct NamespaceChange {
     /// Whether to drop the namespace, or all namespaces of a tenant, with all data and settings. A
     /// drop ignores every other field except [`Self::is_forced`].
     pub is_drop: bool,
+    /// A request of the binding protocol, which ignores every other field except
+    /// [`Self::claims_global_name`].
+    pub binding: Option<Box<BindingChange>>,
 }
 
 /// Regions that must enforce a settings change before it is acknowledged (decision 0054).
@@ -76,6 +84,12 @@ impl NamespaceChange {
         }
     }
 
+    /// Returns whether the change enables or configures Object Lock.
+    #[must_use]
+    pub fn sets_object_lock(&self) -> bool {
+        self.bucket.as_deref().is_some_and(BucketChange::sets_object_lock)
+    }
+
     /// Returns which regions must enforce this change before it is acknowledged, given the
     /// `current` configuration.
     #[must_use]
@@ -92,14 +106,14 @@ impl NamespaceChange {
             ),
             _ => (false, false),
         };
-        // Setting `siblings` again counts as a change, because some regions may not have confirmed
-        // the first attempt.
+        // Setting a policy that keeps siblings always counts as a change, because some regions may
+        // not have confirmed the first attempt.
         let sets_policy = self
             .conflict_policy
-            .is_some_and(|policy| policy != current.conflict_policy || policy == ConflictPolicy::Siblings);
+            .is_some_and(|policy| policy != current.conflict_policy || policy != ConflictPolicy::Lww);
         if self.is_forced || self.is_drop {
             Propagation::Reachable
-        } else if sets_versioning || sets_policy {
+        } else if sets_versioning || sets_policy || self.sets_object_lock() {
             Propagation::AllOrNothing
         } else if sets_rules {
             Propagation::All
@@ -122,6 +136,9 @@ impl NamespaceChange {
         };
         Ok(NamespaceConfiguration {
             conflict_policy: self.conflict_policy.unwrap_or(current.conflict_policy),
+            merge_handler: self
+                .conflict_policy
+                .map_or(current.merge_handler, |_| self.merge_handler.clone()),
             home_region: self.home_region.unwrap_or(current.home_region),
             writes_at_home: self.writes_at_home.unwrap_or(current.writes_at_home),
             takeover: current.takeover,
@@ -144,6 +161,8 @@ impl NamespaceChange {
 pub struct NamespaceConfiguration {
     /// Policy for resolving concurrent register writes.
     pub conflict_policy: ConflictPolicy,
+    /// The handler of a [`ConflictPolicy::Custom`] policy. `None` under any other policy.
+    pub merge_handler: Option<Arc<MergeHandler>>,
     /// The region that serves `strong` requests. `None` by default.
     pub home_region: Option<RegionId>,
     /// Whether the home region executes all writes, regardless of their consistency level.
@@ -186,6 +205,7 @@ impl Default for NamespaceConfiguration {
     fn default() -> Self {
         Self {
             conflict_policy: ConflictPolicy::Lww,
+            merge_handler: None,
             home_region: None,
             writes_at_home: false,
             takeover: None,

@@ -1,4 +1,4 @@
-//! IP networks in CIDR notation, for policy conditions and trusted proxies.
+//! IP networks in CIDR notation, for policy conditions, trusted proxies and DNS routing.
 
 use std::net::IpAddr;
 
@@ -35,14 +35,39 @@ impl IpNetwork {
     /// and vice versa.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
+        self.common_bits(address)
+            .is_some_and(|bits| bits >= self.prefix_bits)
+    }
+
+    /// Returns the network that contains only `address`.
+    #[must_use]
+    pub fn host(address: IpAddr) -> Self {
+        let prefix_bits = if address.is_ipv4() { 32 } else { 128 };
+        Self { address, prefix_bits }
+    }
+
+    /// Returns the address with all bits after the prefix cleared.
+    #[must_use]
+    pub fn first_address(&self) -> IpAddr {
+        let mask = !u128::MAX.unbounded_shr(self.prefix_bits);
+        match self.address {
+            IpAddr::V4(address) => IpAddr::V4((address.to_bits() & (mask >> 96) as u32).into()),
+            IpAddr::V6(address) => IpAddr::V6((address.to_bits() & mask).into()),
+        }
+    }
+
+    /// Returns the number of leading bits that `address` shares with this network's address, which
+    /// is 128 for equal addresses. Returns `None` if the address families differ.
+    #[must_use]
+    pub fn common_bits(&self, address: IpAddr) -> Option<u32> {
         let difference = match (address, self.address) {
             (IpAddr::V4(address), IpAddr::V4(network)) => {
                 u128::from(address.to_bits() ^ network.to_bits()) << 96
             }
             (IpAddr::V6(address), IpAddr::V6(network)) => address.to_bits() ^ network.to_bits(),
-            _ => return false,
+            _ => return None,
         };
-        difference.leading_zeros() >= self.prefix_bits
+        Some(difference.leading_zeros())
     }
 }
 

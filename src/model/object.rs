@@ -24,7 +24,9 @@ pub use crate::model::chunk::ChunkId;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{RegionId, SubKey};
 use crate::model::limits;
+use crate::model::lock::Lock;
 use crate::model::record::Version;
+use crate::model::sse::{self, Encryption, Segment};
 
 /// Version ID of objects in an unversioned bucket.
 pub const NULL_VERSION: &str = "null";
@@ -37,6 +39,9 @@ pub const CANNED_ACL: &str = "x-amz-canned-acl";
 
 /// Name of the internal header that holds the ID of the multipart upload that created the object.
 pub const UPLOAD: &str = "x-amz-upload-id";
+
+/// Name of the internal header that holds the version's [`Lock`].
+pub const LOCK: &str = "x-amz-object-lock";
 
 /// Content type of objects uploaded without one, as in S3.
 pub const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";
@@ -83,7 +88,7 @@ impl Default for ObjectBytes {
 pub struct ObjectVersion {
     /// Whether this version is a delete marker, which hides the object.
     pub is_delete_marker: bool,
-    /// Object size in bytes.
+    /// Object size in bytes, before any encryption.
     pub size: u64,
     /// The entity tag, without quotes.
     pub etag: String,
@@ -100,6 +105,7 @@ pub struct ObjectVersion {
     /// Tags at the time of the write. Later updates are stored as [`ObjectTags`].
     pub tags: Vec<(String, String)>,
     pub bytes: ObjectBytes,
+    pub encryption: Encryption,
 }
 
 impl ObjectVersion {
@@ -123,10 +129,40 @@ impl ObjectVersion {
         }
     }
 
-    /// Returns the headers without the internal entries [`ACL`], [`CANNED_ACL`] and [`UPLOAD`].
+    /// Returns the segments of an SSE-C or SSE-KMS object, each with the size of its plaintext.
+    pub fn segments(&self) -> impl Iterator<Item = (Segment, u64)> {
+        let envelope = self.encryption.envelope();
+        let segments = envelope.map_or(&[][..], |envelope| &envelope.segments[..]);
+        let whole = self.part_sizes.is_empty().then_some(self.size);
+        segments
+            .iter()
+            .copied()
+            .zip(self.part_sizes.iter().copied().chain(whole))
+    }
+
+    /// Returns the length of the data in [`Self::bytes`], which includes any authentication tags.
+    #[must_use]
+    pub fn stored_size(&self) -> u64 {
+        let sealed = self.segments().map(|(_, size)| sse::sealed_size(size));
+        sealed.reduce(u64::saturating_add).unwrap_or(self.size)
+    }
+
+    /// Returns whether the segments of an SSE-C or SSE-KMS object cover exactly its size.
+    fn has_valid_segments(&self) -> bool {
+        self.encryption.envelope().is_none_or(|envelope| {
+            let sizes = self.segments().map(|(_, size)| size);
+            envelope.segments.len() <= self.part_sizes.len().max(1)
+                && sizes.fold(0, u64::saturating_add) == self.size
+        })
+    }
+
+    /// Returns the headers without the internal entries [`ACL`], [`CANNED_ACL`], [`LOCK`] and
+    /// [`UPLOAD`], and without the encryption headers that a multipart upload stores for policy
+    /// conditions.
     pub fn visible_headers(&self) -> impl Iterator<Item = &(String, String)> {
         let headers = self.headers.iter();
-        headers.filter(|(name, _)| ![ACL, CANNED_ACL, UPLOAD].contains(&name.as_str()))
+        let headers = headers.filter(|(name, _)| !name.starts_with(sse::HEADER));
+        headers.filter(|(name, _)| ![ACL, CANNED_ACL, LOCK, UPLOAD].contains(&name.as_str()))
     }
 
     fn text_bytes(&self) -> usize {
@@ -142,7 +178,16 @@ impl ObjectVersion {
             ObjectBytes::Chunks(chunks) => chunks.len() * REFERENCE_BYTES,
             ObjectBytes::Manifests(manifests) => manifests.len() * REFERENCE_BYTES,
         };
-        self.text_bytes() + pair_bytes(&self.checksums) + self.part_sizes.len() * 9 + bytes + 64
+        self.text_bytes()
+            + pair_bytes(&self.checksums)
+            + self.part_sizes.len() * 9
+            + bytes
+            + self.envelope_bytes()
+            + 64
+    }
+
+    fn envelope_bytes(&self) -> usize {
+        self.encryption.envelope().map_or(0, sse::Envelope::size_bytes)
     }
 
     /// Describes the first size limit or consistency check that this version violates, or returns
@@ -165,16 +210,19 @@ impl ObjectVersion {
                 manifests.len() <= limits::OBJECT_MANIFESTS_MAX,
             ),
         };
+        let lock_bytes = usize::from(self.lock() != Lock::default()) * limits::OBJECT_LOCK_BYTES_MAX;
         if !is_bounded {
             Some("its inline data or chunk references exceed the row limit")
-        } else if size != self.size {
+        } else if size != self.stored_size() || !self.has_valid_segments() {
             Some("its declared size does not match its data")
         } else if self.part_sizes.len() > limits::UPLOAD_PARTS_MAX {
             Some("it has too many parts")
-        } else if self.text_bytes() > limits::OBJECT_TEXT_BYTES_MAX {
+        } else if self.text_bytes() > limits::OBJECT_TEXT_BYTES_MAX + lock_bytes {
             Some("its headers, metadata and tags are too long")
         } else if pair_bytes(&self.checksums) > limits::OBJECT_CHECKSUMS_BYTES_MAX {
             Some("its checksums are too long")
+        } else if self.envelope_bytes() > limits::OBJECT_ENVELOPE_BYTES_MAX {
+            Some("its encryption metadata is too long")
         } else {
             None
         }
@@ -262,6 +310,13 @@ pub fn delete_marker_id(version: Version) -> SubKey {
 #[must_use]
 pub fn null_version() -> SubKey {
     SubKey::new(NULL_VERSION).expect("the null version ID is a valid sub-key")
+}
+
+/// Returns whether two writes to the row `id` are the same object version. A lock change rewrites a
+/// version with its original timestamp, but possibly in another region.
+#[must_use]
+pub fn is_same_version(id: &SubKey, one: Version, other: Version) -> bool {
+    one.hlc == other.hlc && (one.region == other.region || id.as_str() != NULL_VERSION)
 }
 
 /// Parses a client-supplied version ID. Returns `None` if it is malformed.

@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::change::{Change, Commit};
 use crate::model::hlc::{Hlc, WallTime};
-use crate::model::ids::{LogIndex, PartitionCount, PartitionId, RegionId, ReplicaId, Seq};
+use crate::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, RegionId, ReplicaId, Seq};
 use crate::model::lineage::Lineage;
 use crate::model::mutation::{self, Mutation};
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::record::RecordId;
 use crate::model::rows::TombstoneTally;
 use crate::model::search::SearchIndexes;
@@ -47,6 +47,9 @@ pub struct PartitionState {
     /// The tombstones in the stored rows.
     pub tombstones: TombstoneTally,
     pub unlogged: Unlogged,
+    /// The latest incarnation of this region that is known to have lost data, typically because its
+    /// changes came back from another region. Its unshipped changes may be gone (decision 0081).
+    pub lost_incarnation: Option<Incarnation>,
     /// The search indexes of this replica, which are local to the node and stored separately.
     #[serde(skip)]
     pub search_indexes: SearchIndexes,
@@ -131,6 +134,7 @@ impl PartitionState {
             timestamps: BTreeMap::new(),
             log_bytes: 0,
             losing_versions_written: 0,
+            lost_incarnation: None,
             tombstones: TombstoneTally::default(),
             unlogged: Unlogged::default(),
             search_indexes: SearchIndexes::default(),

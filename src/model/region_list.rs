@@ -9,6 +9,8 @@
 //! ```
 
 mod departure;
+mod placements;
+mod role;
 
 use std::collections::BTreeSet;
 
@@ -19,8 +21,10 @@ use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
+use crate::model::placement::{CopyId, Placement, PlacementError};
 
 pub use departure::{Departure, FinalChanges, RegionVectors};
+pub use role::{RoleError, Secondary, TAKEOVER_AFTER_MS};
 
 /// Maximum number of entries in a list, including removed regions. Allows every region of the
 /// largest cluster to be replaced three times.
@@ -102,6 +106,8 @@ pub struct RegionEntry {
     pub departure: Option<Departure>,
     /// Set when the region is removed, and kept if it is readmitted.
     pub final_changes: Option<FinalChanges>,
+    /// `None` if the region is a primary.
+    pub secondary: Option<Secondary>,
 }
 
 /// Reason that a membership change is not allowed. Nothing was changed.
@@ -140,16 +146,36 @@ pub enum RegionListError {
     TooMany,
     #[error("the region list changed while this step was being prepared")]
     Superseded,
+    #[error("region {0} is a secondary, so it cannot be the successor: name a primary region")]
+    SecondarySuccessor(RegionId),
+    #[error(transparent)]
+    Role(#[from] RoleError),
+    #[error(transparent)]
+    Placement(#[from] PlacementError),
 }
 
 impl From<RegionListError> for RegionError {
     fn from(error: RegionListError) -> Self {
         let message = error.to_string();
         match error {
-            RegionListError::Unknown(_) => Self::NotFound(message),
-            RegionListError::Nodes { .. } => Self::Invalid(message),
+            RegionListError::Unknown(_)
+            | RegionListError::Placement(PlacementError::Unknown(_) | PlacementError::NotMember(..)) => {
+                Self::NotFound(message)
+            }
+            RegionListError::Nodes { .. }
+            | RegionListError::Placement(
+                PlacementError::ReservedName(_)
+                | PlacementError::NoRegions(_)
+                | PlacementError::InactiveRegion(..),
+            ) => Self::Invalid(message),
             _ => Self::Conflict(message),
         }
+    }
+}
+
+impl From<PlacementError> for RegionError {
+    fn from(error: PlacementError) -> Self {
+        RegionListError::from(error).into()
     }
 }
 
@@ -171,6 +197,11 @@ pub struct RegionList {
     /// The regions with which the cluster was created. Distinguishes clusters of the same name.
     founders: BTreeSet<RegionId>,
     entries: Vec<RegionEntry>,
+    placements: Vec<Placement>,
+    /// The copies of placements that regions must delete, oldest first.
+    obsolete: Vec<(RegionId, CopyId)>,
+    /// In the list of a placement's engine, the latest [`Placement::revision`] that it has acted on.
+    followed: Epoch,
 }
 
 impl RegionList {
@@ -184,12 +215,16 @@ impl RegionList {
             joined: Epoch::FIRST,
             departure: None,
             final_changes: None,
+            secondary: None,
         };
         let entries: Vec<RegionEntry> = regions.into_iter().map(entry).collect();
         Self {
             epoch: Epoch::PROVISIONAL,
             founders: entries.iter().map(|entry| entry.id).collect(),
             entries,
+            placements: Vec::new(),
+            obsolete: Vec::new(),
+            followed: Epoch::PROVISIONAL,
         }
     }
 
@@ -281,13 +316,16 @@ impl RegionList {
     /// new cluster may dial each other at different addresses.
     #[must_use]
     pub fn compare(&self, remote: &Self) -> Comparison {
-        let has_state = |entry: &RegionEntry| remote.state(&entry.id) == Some(entry.state);
+        let has_state = |entry: &RegionEntry| {
+            remote.state(&entry.id) == Some(entry.state) && remote.secondary(&entry.id) == entry.secondary
+        };
         match (self.is_provisional(), remote.is_provisional()) {
             (true, false) => Comparison::Newer,
             (false, true) => Comparison::Known,
             _ if self.founders != remote.founders => Comparison::Conflicting,
             _ if remote.epoch > self.epoch => Comparison::Newer,
             _ if remote.epoch < self.epoch => Comparison::Known,
+            _ if self.placements != remote.placements => Comparison::Conflicting,
             _ if self.entries.len() == remote.entries.len() && self.entries.iter().all(has_state) => {
                 Comparison::Known
             }
@@ -302,6 +340,7 @@ impl RegionList {
         self.is_within_limits()
             && ids.len() == self.entries.len()
             && self.founders.is_subset(&ids)
+            && self.has_valid_placements()
             && self.voters().next().is_some()
             && self
                 .entries
@@ -317,7 +356,9 @@ impl RegionList {
 
     /// Adds a new region as a learner.
     pub fn add(&self, region: RegionId, nodes: Vec<NodeAddress>) -> Result<Self, RegionListError> {
+        let is_namesake = |placement: &Placement| placement.id.name.as_str() == region.as_str();
         match self.state(&region) {
+            None if self.placements.iter().any(is_namesake) => Err(PlacementError::RegionName(region).into()),
             None => self.join(region, nodes),
             Some(state) if state.is_linked() => Err(RegionListError::Duplicate(region)),
             Some(_) => Err(RegionListError::WasRemoved(region)),
@@ -336,10 +377,17 @@ impl RegionList {
         self.amend(region, |entry| entry.state = MemberState::Active)
     }
 
+    /// Returns a copy of this list with the next epoch.
+    fn advanced(&self) -> Self {
+        Self {
+            epoch: self.epoch.next(),
+            ..self.clone()
+        }
+    }
+
     /// Returns the list of the next epoch, in which `edit` has changed the entry of `region`.
     fn amend(&self, region: RegionId, edit: impl FnOnce(&mut RegionEntry)) -> Result<Self, RegionListError> {
-        let mut next = self.clone();
-        next.epoch = self.epoch.next();
+        let mut next = self.advanced();
         let entry = next.entries.iter_mut().find(|entry| entry.id == region);
         edit(entry.ok_or(RegionListError::Unknown(region))?);
         Ok(next)
@@ -416,7 +464,10 @@ impl std::fmt::Display for RegionList {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let members = self.entries.iter().filter_map(|entry| match entry.state {
             MemberState::Removed => None,
-            MemberState::Active => Some(entry.id.to_string()),
+            MemberState::Active => Some(match entry.secondary {
+                Some(secondary) => format!("{} {secondary}", entry.id),
+                None => entry.id.to_string(),
+            }),
             state => Some(format!("{} {state}", entry.id)),
         });
         write!(

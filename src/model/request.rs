@@ -11,13 +11,14 @@ use serde::{Deserialize, Serialize};
 use crate::model::access::{Principal, Resource};
 use crate::model::bucket::ObjectQuery;
 use crate::model::idempotency::Idempotency;
-use crate::model::ids::{Key, Namespace, NodeId, PartitionCount, RegionId};
+use crate::model::ids::{Key, Namespace, NodeId, PartitionCount, RegionId, Tenant};
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
-use crate::model::placement::{SYSTEM_PARTITION, partition_of};
+use crate::model::partitioning::{SYSTEM_PARTITION, partition_of};
 use crate::model::policy::{AccessRequest, Permission, RequestContext};
 use crate::model::record::{RecordId, RecordType, RowId};
+use crate::model::rows::bounded::BoundedOperation;
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::trace::TraceContext;
 
@@ -96,6 +97,13 @@ impl Request {
         matches!(self.action, Action::Write(_))
     }
 
+    /// Returns whether the request only pins an idempotency key in the local region.
+    #[must_use]
+    pub fn is_pin(&self) -> bool {
+        matches!(&self.action, Action::Write(write)
+            if write.idempotency.as_ref().is_some_and(|keyed| keyed.pin_to.is_some()))
+    }
+
     /// Returns whether the request is a write that a forwarding node must apply before it responds.
     /// That node needs system records for its configuration, and object rows to protect its chunks
     /// from garbage collection.
@@ -105,6 +113,22 @@ impl Request {
         };
         let mut writes = transaction.writes.iter();
         writes.any(|write| write.namespace.is_system() || write.operation.record_type().has_chunks())
+    }
+
+    /// Returns whether the request is a write for which [`Transaction::moves_rights`] holds.
+    pub fn moves_rights(&self) -> bool {
+        matches!(&self.action, Action::Write(transaction) if transaction.moves_rights())
+    }
+
+    /// Returns the region whose frozen rights the request reclaims, if any.
+    pub fn reclaimed_region(&self) -> Option<RegionId> {
+        let Action::Write(transaction) = &self.action else {
+            return None;
+        };
+        match transaction.bounded_operations().next()? {
+            (_, BoundedOperation::Reclaim { region, .. }) => Some(region),
+            _ => None,
+        }
     }
 
     /// Returns whether the request is read-only.
@@ -169,7 +193,7 @@ impl Request {
             }
             // Lists all namespaces. The caller filters the result to the namespaces that its client
             // may access.
-            Action::Read(Query::Namespaces(None)) => Some(AccessRequest {
+            Action::Read(Query::Namespaces(None) | Query::Summaries(_)) => Some(AccessRequest {
                 permission: Permission::GetNamespace,
                 resource: Resource::Tenant,
                 key: None,
@@ -224,6 +248,7 @@ impl Request {
                 Query::Configuration(_)
                 | Query::Keys { .. }
                 | Query::Namespaces(_)
+                | Query::Summaries(_)
                 | Query::Conflicts { .. }
                 | Query::Digests,
             ) => None,
@@ -233,7 +258,9 @@ impl Request {
     /// Returns the partitions that the request accesses. `count` is the total number of partitions.
     #[must_use]
     pub fn scope(&self, count: PartitionCount) -> PartitionScope {
-        if let Action::Configure(..) | Action::Read(Query::Configuration(_)) = self.action {
+        if let Action::Configure(..) | Action::Read(Query::Configuration(_) | Query::Summaries(_)) =
+            self.action
+        {
             return PartitionScope::Partition(SYSTEM_PARTITION);
         }
         match self.partition_key() {
@@ -302,6 +329,8 @@ pub enum Query {
         /// partitions.
         key: Option<Key>,
     },
+    /// The settings that listings show, for one tenant's namespaces or for all namespaces.
+    Summaries(Option<Tenant>),
 }
 
 impl Query {
@@ -318,6 +347,7 @@ impl Query {
             Self::Objects(ObjectQuery::Search(search)) => Some(&mut search.bucket),
             Self::Configuration(_)
             | Self::Namespaces(None)
+            | Self::Summaries(_)
             | Self::Conflicts { .. }
             | Self::Digests
             | Self::Barrier { .. } => None,
@@ -344,4 +374,12 @@ pub struct Origin {
     pub node: Option<NodeId>,
     /// Restricts a listing to these partitions.
     pub partitions: Option<PartitionSet>,
+}
+
+impl Origin {
+    /// Returns whether no other node or region has forwarded the request.
+    #[must_use]
+    pub fn is_client(&self) -> bool {
+        self.region.is_none() && self.node.is_none()
+    }
 }

@@ -2,9 +2,11 @@
 
 use crate::model::feed::{Event, Value};
 use crate::model::ids::Namespace;
+use crate::model::lock::Lock;
 use crate::model::object::{ACL, ObjectBytes, ObjectVersion};
 use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::model::results::ObjectView;
+use crate::model::rows::bounded::BoundedOperation;
 
 /// Returns an object version with the tags and the ACL that were set after it was written.
 #[must_use]
@@ -21,6 +23,7 @@ pub fn effective_version(object: &ObjectView) -> ObjectVersion {
 }
 
 /// Returns whether two values are equal, apart from their timestamps and the layout of object data.
+/// The lock of `other` may be stricter, because a restore never weakens a lock.
 #[must_use]
 pub fn are_equivalent(one: &Value, other: &Value) -> bool {
     match (one, other) {
@@ -31,9 +34,10 @@ pub fn are_equivalent(one: &Value, other: &Value) -> bool {
         (Value::Object(one), Value::Object(other)) => {
             let attributes = |object| ObjectVersion {
                 bytes: ObjectBytes::default(),
-                ..effective_version(object)
+                ..effective_version(object).with_lock(Lock::default())
             };
-            attributes(one) == attributes(other)
+            let lock = other.version.lock();
+            attributes(one) == attributes(other) && lock.merge(one.version.lock()) == lock
         }
         _ => one == other,
     }
@@ -76,6 +80,14 @@ pub fn transactions(namespace: &Namespace, Event { row, value, .. }: &Event) -> 
                     .chain(additions)
                     .collect(),
             ];
+        }
+        Some(Value::Bounded { value, floor }) => {
+            let rights = u64::try_from(value.saturating_sub(floor.into()).max(0)).unwrap_or(u64::MAX);
+            let operations = [
+                BoundedOperation::Delete,
+                BoundedOperation::Create { rights, floor },
+            ];
+            return vec![operations.map(Operation::Bounded).map(write).into()];
         }
         Some(Value::Member { expires_at }) => (
             Operation::UpdateSet {

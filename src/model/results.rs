@@ -10,14 +10,15 @@ use crate::model::bucket::ObjectPosition;
 use crate::model::digest::DigestSum;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::WriteResult;
-use crate::model::ids::{PartitionId, SubKey};
+use crate::model::ids::{Namespace, PartitionId, SubKey};
 use crate::model::lineage::Lineage;
+use crate::model::merge::MergeHandler;
 use crate::model::namespace::NamespaceConfiguration;
 use crate::model::object::ObjectVersion;
 use crate::model::record::{RecordId, Version};
 use crate::model::rows::{LossReason, ObjectSummary, Row};
 use crate::model::search::SearchPage;
-use crate::model::usage::NamespaceUsage;
+use crate::model::usage::{NamespaceUsage, Quota};
 use crate::model::vector::VersionVector;
 
 /// The protocol-independent result of a request.
@@ -56,6 +57,26 @@ pub enum QueryResult {
     Barrier,
     /// A page of search results.
     Search(SearchPage),
+    /// The configured namespaces.
+    Summaries(BTreeMap<Namespace, NamespaceSummary>),
+}
+
+/// The settings of a namespace that listings show. They contain no keys, so they may leave the
+/// namespace's placement.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamespaceSummary {
+    pub quota: Quota,
+    pub bucket: Option<BucketSummary>,
+    pub merge_handler: Option<MergeHandler>,
+}
+
+/// An entry in the list of buckets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketSummary {
+    pub created: WallTime,
+    /// The location constraint with which the bucket was created.
+    pub location: Option<String>,
+    pub has_object_lock: bool,
 }
 
 /// A version of an object.

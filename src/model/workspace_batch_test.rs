@@ -39,6 +39,7 @@ fn write(key: &str, operation: Operation) -> WriteRequest {
         operation,
         expires_at: None,
         notifications: Vec::new(),
+        lock_time: crate::model::hlc::WallTime::default(),
     }
 }
 

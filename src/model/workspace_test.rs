@@ -162,6 +162,7 @@ fn request(operation: Operation) -> WriteRequest {
         operation,
         expires_at: None,
         notifications: Vec::new(),
+        lock_time: crate::model::hlc::WallTime::default(),
     }
 }
 

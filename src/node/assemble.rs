@@ -4,17 +4,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{OptionFuture, join};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::api::{ApiService, RequestObserver};
 use crate::config::ClusterConfig;
 use crate::coordinator::configuration::{Configuration, ConfigurationView};
+use crate::coordinator::encryption::EncryptionAdmin;
 use crate::coordinator::executor::Executor;
 use crate::maintenance::reclaim;
 use crate::maintenance::watch::LagObserver;
 use crate::model::errors::RegionError;
 use crate::node::bootstrap::{Joined, join_region};
 use crate::node::peers::stored_pauses;
+use crate::node::placements::{HostParts, PlacementHost};
 use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
 use crate::node::wiring;
@@ -53,6 +56,22 @@ pub struct NodeHooks {
     pub lag: Arc<dyn LagObserver>,
     /// Reports and reloads the active configuration.
     pub configuration: Arc<dyn Configuration>,
+    /// `None` if the node does not encrypt its data.
+    pub encryption: Option<Arc<dyn EncryptionAdmin>>,
+}
+
+impl NodeHooks {
+    /// Returns the same hooks with an empty metrics page.
+    pub(super) fn without_metrics(&self) -> Self {
+        Self {
+            credentials: Arc::clone(&self.credentials),
+            render_metrics: Box::new(|_| String::new()),
+            requests: Arc::clone(&self.requests),
+            lag: Arc::clone(&self.lag),
+            configuration: Arc::clone(&self.configuration),
+            encryption: self.encryption.clone(),
+        }
+    }
 }
 
 /// The supervision subtrees that an [`Assembly`] owns. Dropping them cancels their activities.
@@ -93,7 +112,9 @@ pub struct Assembly {
     subtrees: Subtrees,
     handles: Arc<Handles>,
     /// Owns the handler for requests from peers.
-    coordinator: Coordinator,
+    coordinator: Arc<Coordinator>,
+    /// The node's other engines. `None` in the engine of a placement.
+    host: Option<PlacementHost>,
     partitions: Arc<[PartitionHandle]>,
     network: Arc<dyn Network>,
     peers: Peers,
@@ -128,6 +149,7 @@ impl Assembly {
         )?;
         let raft = groups.as_ref().map(|groups| groups.handles.clone());
         let requests = Arc::clone(&hooks.requests);
+        let engine_hooks = hooks.without_metrics();
         let parts = CoordinatorParts {
             handles: Arc::clone(&partitions),
             shippers: Arc::clone(&shippers),
@@ -139,8 +161,10 @@ impl Assembly {
             request_totals: Arc::new(move || requests.totals()),
             local_peers: joined.peers.local_peers(),
             configuration: hooks.configuration,
+            encryption: hooks.encryption,
+            placement_listeners: joined.peers.placement_listeners(),
         };
-        let coordinator = wiring::coordinator::build(&handles, parts);
+        let coordinator = Arc::new(wiring::coordinator::build(&handles, parts));
         let objects = wiring::objects::build(&handles, &coordinator, cluster);
         let erasures = wiring::erasure::build(&handles, &coordinator, raft.as_ref());
         let consumers = wiring::consumers::build(
@@ -163,6 +187,7 @@ impl Assembly {
         );
         coordinator.relay_handler.set(surface.relay_handler());
 
+        wiring::operations::start(&handles, &coordinator.node_admin, &subtrees.coordinator);
         if let Some(groups) = &groups {
             groups.start(&joined.service).await;
         }
@@ -191,11 +216,29 @@ impl Assembly {
             raft,
         };
         wiring::erasure::start(&handles, &coordinator, parts, &subtrees.erasure);
+        surface.start_access_logs(&subtrees.objects);
         consumers.feeds.start(&subtrees.feeds);
         consumers.sinks.start(&subtrees.feeds);
         consumers.backups.start(&subtrees.backup);
+        let host = ports.placements.clone().zip(joined.peers.placement_networks());
+        let host = host.map(|(storage, networks)| {
+            PlacementHost::start(HostParts {
+                config: cluster.clone(),
+                ports: ports.clone(),
+                hooks: engine_hooks,
+                storage,
+                networks,
+                handles: Arc::clone(&handles),
+                coordinator: Arc::clone(&coordinator),
+                surface: surface.clone(),
+            })
+        });
+        if let Some(host) = &host {
+            host.wait_for_boot().await;
+        }
         Ok(Self {
             subtrees,
+            host,
             handles,
             coordinator,
             partitions,
@@ -225,8 +268,7 @@ impl Assembly {
         &self.coordinator.executor
     }
 
-    #[cfg(test)]
-    pub(crate) fn coordinator(&self) -> &Coordinator {
+    pub(crate) fn coordinator(&self) -> &Arc<Coordinator> {
         &self.coordinator
     }
 
@@ -239,11 +281,17 @@ impl Assembly {
     /// still served.
     pub fn leave(&self) {
         self.handles.admissions.start_draining();
+        for engine in self.handles.engines.running() {
+            engine.handles.admissions.start_draining();
+        }
     }
 
     /// Rejects new requests. Admitted requests run to completion.
     pub fn stop_admitting(&self) {
         self.handles.admissions.stop();
+        for engine in self.handles.engines.running() {
+            engine.handles.admissions.stop();
+        }
     }
 
     /// Returns the number of admitted requests that have not completed.
@@ -252,8 +300,17 @@ impl Assembly {
     }
 
     /// Drains the partitions until `deadline`, then closes links and stops the actors.
-    pub async fn stop(self, deadline: Instant) {
+    pub async fn stop(mut self, deadline: Instant) {
+        // The engines of placements use this engine's network, so they stop before it closes.
+        let engines = self.host.take().map(|host| Box::pin(host.stop(deadline)));
+        join(OptionFuture::from(engines), self.hand_over(deadline)).await;
+        self.close().await;
+    }
+
+    /// Drains the partitions and transfers their leadership to other nodes.
+    pub(super) async fn hand_over(&mut self, deadline: Instant) {
         let node = self.handles.identity.node;
+        self.surface.flush_access_logs(deadline).await;
         for partition in self.partitions.iter() {
             if timeout_at(deadline, partition.drain()).await.is_err() {
                 tracing::warn!(%node, partition = %partition.partition(), "the partition did not drain in time");
@@ -266,7 +323,7 @@ impl Assembly {
         self.subtrees.erasure.cancel();
         self.subtrees.feeds.cancel();
         self.subtrees.backup.cancel();
-        if let Some(groups) = self.groups {
+        if let Some(groups) = self.groups.take() {
             let peers_notified_at =
                 Instant::now() + self.handles.replication.heartbeat_interval + REGION_ROUND_TRIP;
             groups.stop(deadline).await;
@@ -281,6 +338,10 @@ impl Assembly {
             let quiet = self.handles.admissions.wait_until_quiet(QUIET_PERIOD);
             let _ = timeout_at(deadline.min(Instant::now() + LINGER_MAX), quiet).await;
         }
+    }
+
+    /// Closes the links and stops the actors.
+    pub(super) async fn close(self) {
         self.peers.stop().await;
         self.network.shutdown().await;
         self.subtrees.maintenance.stop().await;
@@ -310,7 +371,7 @@ fn load_handles(
     let peers = Arc::clone(&joined.regions.peers);
     // A multi-node region takes its incarnation from the Raft term instead (decision 0046).
     let is_confirmed = joined.membership.is_some() || peers.is_empty() || ports.is_replica_id_confirmed;
-    Ok(Handles::new(HandleParts {
+    let handles = Handles::new(HandleParts {
         identity: NodeIdentity {
             cluster: cluster.cluster,
             region: identity.region,
@@ -319,6 +380,7 @@ fn load_handles(
             incarnation: joined.incarnation,
             boot_id: joined.boot_id,
         },
+        parent: ports.parent.clone(),
         clock,
         started_at,
         database: ports.database(),
@@ -339,5 +401,10 @@ fn load_handles(
             Some(_) => GroupTable::new(identity.node, cluster.partitions),
             None => GroupTable::single_node(identity.node, cluster.partitions),
         }),
-    })?)
+    })?;
+    handles.local_replica.load_declared_loss(ports.store.as_ref())?;
+    if ports.new_incarnation {
+        handles.local_replica.declare_loss(ports.store.as_ref())?;
+    }
+    Ok(handles)
 }

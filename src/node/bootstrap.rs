@@ -67,16 +67,13 @@ pub(super) async fn join_region(
 ) -> Result<Joined, StartError> {
     let targets = region_peers(cluster, identity)?;
     let nodes = Arc::new(NodeTable::new(targets.iter().map(|target| target.node)));
-    let mut stored = stored_bootstrap(ports.store.as_ref())?;
-    let has_data = holds_data(ports.store.as_ref())?;
-    check_members(cluster, identity, ports.store.as_ref())?;
-    if !targets.is_empty() && has_data && matches!(stored, BootstrapState::NoRecord(_)) {
-        stored = convert_to_multi_node(identity, ports).await?;
-    }
+    let first_nodes = ports
+        .parent
+        .as_ref()
+        .and_then(|parent| parent.first_nodes.clone());
+    let first_nodes = first_nodes.unwrap_or_else(|| nodes.ids().chain([identity.node]).collect());
+    let stored = prepare_store(cluster, identity, ports, first_nodes.len()).await?;
     let is_single_node = targets.is_empty() && matches!(stored, BootstrapState::NoRecord(_));
-    if !has_data && matches!(stored, BootstrapState::NoRecord(_)) {
-        mark_for_resync(cluster, ports, is_single_node).await?;
-    }
 
     let cluster_clock = Arc::new(ClusterClock::new(
         Arc::clone(&ports.clock),
@@ -101,7 +98,7 @@ pub(super) async fn join_region(
         peers.accept();
         let parts = BootstrapParts {
             local_id: member,
-            nodes: nodes.ids().chain([identity.node]).collect(),
+            nodes: first_nodes,
             stored,
             clock: Arc::clone(&ports.clock),
             committer: Arc::clone(&ports.committer),
@@ -124,6 +121,35 @@ pub(super) async fn join_region(
     })
 }
 
+/// Prepares the store of a node that is not yet a Raft member, and returns the bootstrap state.
+/// `first_nodes` is the number of nodes that would take part in a bootstrap.
+async fn prepare_store(
+    cluster: &ClusterConfig,
+    identity: &Identity,
+    ports: &NodePorts,
+    first_nodes: usize,
+) -> Result<BootstrapState, StartError> {
+    let stored = stored_bootstrap(ports.store.as_ref())?;
+    let has_data = holds_data(ports.store.as_ref())?;
+    check_members(cluster, identity, ports.store.as_ref())?;
+    if !matches!(stored, BootstrapState::NoRecord(_)) {
+        return Ok(stored);
+    }
+    let is_single_node = cluster.region(&identity.region)?.nodes().len() == 1;
+    if !has_data {
+        mark_for_resync(cluster, ports, is_single_node).await?;
+    }
+    if is_single_node || (!has_data && first_nodes > 1) {
+        return Ok(stored);
+    }
+    for partition in identity.partitions.ids() {
+        if has_data && !is_synced(ports.store.as_ref(), partition)? {
+            return Err(StartError::ResyncIncomplete);
+        }
+    }
+    convert_to_multi_node(identity, ports).await
+}
+
 /// Marks all partitions of an empty node for resync, because only other regions can determine
 /// whether this region is new or has lost its disks (decision 0027). A node that joins later
 /// receives the actual resync state from its region.
@@ -134,7 +160,11 @@ async fn mark_for_resync(
 ) -> Result<(), StartError> {
     let marker = ports.store.get(Family::Meta, &meta::synced(REGION_GROUP.first))?;
     let is_first_start = marker.is_none() && ports.store.get(Family::Meta, &meta::region_list())?.is_none();
-    if !is_single_node || (is_first_start && cluster.regions().len() > 1) {
+    let parent = ports.parent.as_ref();
+    let regions = parent.map_or(cluster.regions().len(), |parent| {
+        parent.first_list.entries().len()
+    });
+    if !is_single_node || (is_first_start && regions > 1) {
         let markers = set_all_synced(cluster.partitions, false);
         commit(ports.committer.as_ref(), markers, Durability::Synced).await?;
     }
@@ -203,11 +233,6 @@ fn check_members(cluster: &ClusterConfig, local: &Identity, store: &dyn Store) -
 /// this node as its only member. The first entry of each Raft log is marked as purged, which forces
 /// every new member to receive a full snapshot.
 async fn convert_to_multi_node(identity: &Identity, ports: &NodePorts) -> Result<BootstrapState, StartError> {
-    for partition in identity.partitions.ids() {
-        if !is_synced(ports.store.as_ref(), partition)? {
-            return Err(StartError::ResyncIncomplete);
-        }
-    }
     let local = MemberId {
         node: identity.node,
         incarnation: identity.incarnation,

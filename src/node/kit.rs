@@ -95,6 +95,8 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         tracing: TraceOptions::default(),
         access: AccessRules::default(),
         audit: None,
+        placements: None,
+        parent: None,
     }
 }
 
@@ -106,6 +108,7 @@ pub(crate) fn surface() -> NodeHooks {
         render_metrics: Box::new(|_| String::new()),
         requests: Arc::new(IgnoreRequests),
         lag: Arc::new(IgnoreLag),
+        encryption: None,
         configuration: Arc::new(FixedConfiguration {
             version: String::new(),
             since: SystemTime::now(),

@@ -15,6 +15,7 @@ use crate::catalog::access::AccessRules;
 use crate::catalog::authorizer::Authorizer;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
+use crate::coordinator::encryption::EncryptionView;
 use crate::health::monitor::{HealthMonitor, HealthReport};
 use crate::health::overview::{NodeReachability, RegionOverview};
 use crate::health::scrub::ScrubState;
@@ -23,10 +24,12 @@ use crate::maintenance::SearchIndexer;
 use crate::maintenance::watch::LagObserver;
 use crate::model::health::RegionState;
 use crate::model::ids::RegionId;
+use crate::model::merge::MergeFailure;
 use crate::model::region_list::RegionList;
 use crate::model::replication::resync::ResyncProgress;
 use crate::model::rows::{ConflictOutcome, LossReason};
 use crate::node::consumer_metrics::render_consumers;
+use crate::node::encryption::render_encryption;
 use crate::node::erasure_metrics::render_erasures;
 use crate::node::metrics_page::{Page, label};
 use crate::node::object_metrics::render_objects;
@@ -120,15 +123,21 @@ impl NodeMetrics {
         store: &RocksStore,
         credentials: &Credentials,
         https: Option<&HttpsCertificate>,
+        encryption: Option<&EncryptionView>,
     ) -> String {
         let mut page = Page::new(handles.identity.region.as_str(), handles.identity.node.as_str());
-        page.help("Build information")
-            .info("build", label("version", env!("CARGO_PKG_VERSION")));
+        if let Some(placement) = &handles.scope.placement {
+            page.add_label("placement", placement.name.as_str());
+        } else {
+            render_node(&mut page, handles, credentials, https);
+            render_encryption(&mut page, encryption);
+        }
         self.requests.render(&mut page);
         self.render_commits(&mut page);
         self.render_lag(&mut page);
         render_links(&mut page, &handles.status.peers());
         render_regions(&mut page, handles.peers.list());
+        render_role(&mut page, &handles.peers, &handles.counters);
         render_batches(&mut page, &handles.peers, &handles.violations);
         render_health(&mut page, &handles.health_checker.check(), &handles.health);
         render_repairs(
@@ -145,10 +154,8 @@ impl NodeMetrics {
         );
         render_erasures(&mut page, &handles.counters.erasures);
         render_consumers(&mut page, handles);
-        render_work(&mut page, &handles.admissions, &handles.counters);
+        render_work(&mut page, &handles.counters);
         render_workers(&mut page, &handles.workers);
-        render_keys(&mut page, &handles.access.rules, &handles.authorizer);
-        render_audit(&mut page, handles.audit.as_deref());
         render_partitions(&mut page, &handles.partitions, &handles.clock);
         render_purge(&mut page, &handles.partitions, &handles.peers);
         render_search(&mut page, handles);
@@ -157,8 +164,6 @@ impl NodeMetrics {
         render_groups(&mut page, &handles.identity, &handles.groups, &region);
         render_raft(&mut page, handles);
         render_store(&mut page, store);
-        render_credentials(&mut page, credentials);
-        render_https(&mut page, https);
         page.finish()
     }
 
@@ -181,6 +186,34 @@ impl NodeMetrics {
     }
 }
 
+/// Renders the metrics that exist once per node instead of once per engine.
+fn render_node(
+    page: &mut Page,
+    handles: &Handles,
+    credentials: &Credentials,
+    https: Option<&HttpsCertificate>,
+) {
+    page.help("Build information")
+        .info("build", label("version", env!("CARGO_PKG_VERSION")));
+    render_shared_work(page, &handles.admissions, &handles.counters);
+    render_keys(page, &handles.access.rules, &handles.authorizer);
+    render_audit(page, handles.audit.as_deref());
+    render_credentials(page, credentials);
+    render_https(page, https);
+    let engines = &handles.health_checker.placements;
+    let engines = engines
+        .expected(&handles.peers, handles.identity.region)
+        .into_iter();
+    let samples = engines.map(|(placement, engine)| {
+        (
+            label("placement", placement.id.name.as_str()),
+            u8::from(engine.is_some()),
+        )
+    });
+    page.help("1 if this node runs the engine of a placement that includes its region")
+        .gauges("placement_up", samples);
+}
+
 fn peer_label(peer: RegionId) -> String {
     label("peer", peer.as_str())
 }
@@ -198,6 +231,34 @@ fn render_regions(page: &mut Page, list: &RegionList) {
         .gauge("region_list_changing", list.changing().count());
 }
 
+fn render_role(page: &mut Page, peers: &PeerRegions, counters: &NodeCounters) {
+    page.help("1 if this region is a secondary")
+        .gauge("secondary", u8::from(peers.secondary().is_some()));
+    page.help("1 while this node of a secondary executes writes because no primary is ready")
+        .gauge("secondary_takeover", u8::from(peers.takeover.is_active()));
+    page.help(
+        "Writes and lifecycle expirations that Object Lock rejected in the partitions that this node leads",
+    )
+    .counter("object_lock_rejections", counters.lock_rejections.get());
+    page.help("Writes that this node has forwarded to a primary")
+        .counter("secondary_forwarded_writes", counters.secondary_writes.get());
+    let routed = counters.placements.all().into_iter().flat_map(|(name, counts)| {
+        let outcomes = [
+            ("proxied", &counts.proxied),
+            ("redirected", &counts.redirected),
+            ("failed", &counts.failed),
+        ];
+        outcomes.map(|(outcome, count)| {
+            (
+                label("placement", name.as_str()) + &label("outcome", outcome),
+                count.get(),
+            )
+        })
+    });
+    page.help("Requests for placements that this region does not serve")
+        .counters("placement_requests", routed);
+}
+
 fn render_links(page: &mut Page, peers: &[PeerView]) {
     let mut emit = |help, name, value: &dyn Fn(&PeerView) -> f64| {
         let samples = peers.iter().map(|peer| (peer_label(peer.region), value(peer)));
@@ -208,6 +269,9 @@ fn render_links(page: &mut Page, peers: &[PeerView]) {
         "link_up",
         &|peer| f64::from(u8::from(peer.link == LinkState::Up)),
     );
+    emit("Hubs on the route to the peer", "link_hubs", &|peer| {
+        peer.via.len() as f64
+    });
     emit("Replication lag behind the peer", "link_lag_seconds", &|peer| {
         seconds(peer.lag_ms)
     });
@@ -318,7 +382,7 @@ fn render_repairs(
 }
 
 /// Renders admission, read failover and conflict metrics.
-fn render_work(page: &mut Page, admissions: &Admissions, counters: &NodeCounters) {
+fn render_shared_work(page: &mut Page, admissions: &Admissions, counters: &NodeCounters) {
     page.help("Admitted requests in flight")
         .gauge("requests_in_flight", admissions.in_flight());
     let pools = admissions
@@ -326,13 +390,36 @@ fn render_work(page: &mut Page, admissions: &Admissions, counters: &NodeCounters
         .map(|(pool, used)| (label("pool", pool), used));
     page.help("Fraction of each resource pool that is in use")
         .gauges("pool_usage_ratio", pools);
-    page.help("Reads that were sent to another replica because a replica was unreadable or stopped")
-        .counter("read_failovers", counters.read_failovers.get());
     let rejected = NotAdmitted::VARIANTS
         .iter()
         .map(|&cause| (label("reason", cause.name()), admissions.rejected(cause)));
     page.help("Requests rejected by admission control")
         .counters("admission_rejections", rejected);
+    page.help("S3 requests with a wrong SSE-C key or a missing, disabled or destroyed KMS key")
+        .counter("sse_key_rejections", counters.sse_key_rejections.get());
+    page.help("Reads of siblings that invoked a merge handler")
+        .counter("merges", counters.merges.get());
+    let failures = MergeFailure::VARIANTS.iter().zip(&counters.merge_failures);
+    let failures = failures.map(|(reason, count)| (label("reason", reason.into()), count.get()));
+    page.help("Reads that returned siblings because the merge handler failed")
+        .counters("merge_failures", failures);
+}
+
+fn render_work(page: &mut Page, counters: &NodeCounters) {
+    page.help("Reads that were sent to another replica because a replica was unreadable or stopped")
+        .counter("read_failovers", counters.read_failovers.get());
+    let escrow = &counters.escrow;
+    let decrements = [
+        ("local", &escrow.local),
+        ("fetched", &escrow.fetched),
+        ("sold_out", &escrow.sold_out),
+        ("rights_unavailable", &escrow.unavailable),
+    ];
+    let decrements = decrements.map(|(outcome, count)| (label("outcome", outcome), count.get()));
+    page.help("Decrements of bounded counters, by outcome")
+        .counters("bounded_decrements", decrements);
+    page.help("Transfers of bounded counter rights to other regions")
+        .counter("bounded_transfers", escrow.transfers.get());
     let conflicts = counters.conflicts.all().map(|(resolved, count)| {
         let (policy, reason) = match resolved {
             // Map fields have no conflict policy. Their CRDT determines the outcome.

@@ -1,12 +1,15 @@
 //! OpenMetrics text encoder. Metrics are written directly from node state. There is no metrics
 //! registry, because it would only duplicate that state.
 
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 
 use crate::telemetry::counts::Histogram;
 
+const EOF: &str = "# EOF\n";
+
 /// Builder for a node's OpenMetrics output.
-pub(super) struct Page {
+pub(crate) struct Page {
     text: String,
     /// Labels attached to every sample.
     common_labels: String,
@@ -14,21 +17,46 @@ pub(super) struct Page {
 }
 
 /// Formats a label with a leading comma, for appending to a label list.
-pub(super) fn label(name: &str, value: &str) -> String {
+pub(crate) fn label(name: &str, value: &str) -> String {
     format!(",{name}={value:?}")
+}
+
+/// Combines two pages. OpenMetrics requires one header per metric, followed by all its samples.
+pub(super) fn merge_pages(first: &str, second: &str) -> String {
+    let mut metrics = BTreeMap::<&str, String>::new();
+    for page in [first, second] {
+        for metric in page.trim_end_matches(EOF).split("# HELP ").skip(1) {
+            let name = metric.split(' ').next().unwrap_or_default();
+            metrics
+                .entry(name)
+                .and_modify(|text| text.extend(metric.split_inclusive('\n').skip(2)))
+                .or_insert_with(|| format!("# HELP {metric}"));
+        }
+    }
+    metrics.into_values().collect::<String>() + EOF
 }
 
 impl Page {
     pub(super) fn new(region: &str, node: &str) -> Self {
+        Self::with_labels(format!("region={region:?},node={node:?}"))
+    }
+
+    /// Creates a page whose samples all have `common_labels`, which must not be empty.
+    pub(crate) fn with_labels(common_labels: String) -> Self {
         Self {
             text: String::new(),
-            common_labels: format!("region={region:?},node={node:?}"),
+            common_labels,
             help: "",
         }
     }
 
+    /// Adds a label to all later samples.
+    pub(super) fn add_label(&mut self, name: &str, value: &str) {
+        self.common_labels.push_str(&label(name, value));
+    }
+
     /// Sets the help text of the next metric.
-    pub(super) fn help(&mut self, help: &'static str) -> &mut Self {
+    pub(crate) fn help(&mut self, help: &'static str) -> &mut Self {
         self.help = help;
         self
     }
@@ -37,7 +65,7 @@ impl Page {
         self.gauges(name, [(String::new(), value)]);
     }
 
-    pub(super) fn gauges<V: Display>(&mut self, name: &str, samples: impl IntoIterator<Item = (String, V)>) {
+    pub(crate) fn gauges<V: Display>(&mut self, name: &str, samples: impl IntoIterator<Item = (String, V)>) {
         self.write_all(name, "gauge", "", samples);
     }
 
@@ -45,7 +73,7 @@ impl Page {
         self.counters(name, [(String::new(), count)]);
     }
 
-    pub(super) fn counters(&mut self, name: &str, samples: impl IntoIterator<Item = (String, u64)>) {
+    pub(crate) fn counters(&mut self, name: &str, samples: impl IntoIterator<Item = (String, u64)>) {
         self.write_all(name, "counter", "_total", samples);
     }
 
@@ -81,8 +109,8 @@ impl Page {
     }
 
     /// Appends the EOF marker and returns the text.
-    pub(super) fn finish(mut self) -> String {
-        self.text.push_str("# EOF\n");
+    pub(crate) fn finish(mut self) -> String {
+        self.text.push_str(EOF);
         self.text
     }
 

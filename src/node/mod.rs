@@ -15,7 +15,10 @@ mod departures_test;
 mod drop_test;
 #[cfg(test)]
 mod elections_test;
+mod encryption;
 mod erasure_metrics;
+#[cfg(test)]
+mod escrow_test;
 #[cfg(test)]
 mod failover_test;
 mod fence;
@@ -24,11 +27,13 @@ mod forward_test;
 #[cfg(test)]
 mod groups_test;
 #[cfg(test)]
+mod hubs_test;
+#[cfg(test)]
 mod hung_disk_test;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod kit;
 mod metrics;
-mod metrics_page;
+pub(crate) mod metrics_page;
 #[cfg(test)]
 mod missing_objects_test;
 mod object_metrics;
@@ -41,6 +46,9 @@ mod otlp;
 #[cfg(test)]
 mod partial_test;
 mod peers;
+#[cfg(test)]
+pub(crate) mod placed_features_test;
+pub(crate) mod placements;
 mod ports;
 #[cfg(test)]
 mod purge_test;
@@ -58,6 +66,8 @@ mod restart_test;
 mod scrub_test;
 #[cfg(test)]
 mod search_test;
+#[cfg(test)]
+mod secondaries_test;
 mod servers;
 #[cfg(test)]
 mod stale_state_test;
@@ -78,9 +88,11 @@ mod workers_test;
 
 pub use assemble::{Assembly, NodeHooks};
 pub use configuration::{ConfigFile, LoadConfig, version_of};
+pub use encryption::{KeyError, add_root_key, load_cipher};
 pub use fence::Fence;
 pub use options::NodeOptions;
 pub use otlp::{OtlpError, OtlpSink};
+pub use placements::{EngineStorage, ParentEngine, PlacementStorage};
 pub use ports::NodePorts;
 pub use reloadable_server::ReloadableServer;
 pub use start::Node;

@@ -36,4 +36,16 @@ pub(super) fn render_objects(page: &mut Page, chunks: &NodeChunks, counters: &No
     let expired = expired.map(|(kind, count)| (label("kind", kind.name()), count.get()));
     page.help("Expirations by bucket lifecycle rules, and cleanups of abandoned uploads")
         .counters("lifecycle_expirations", expired);
+    let logs = &counters.access_logs;
+    page.help("S3 access log records written to their target buckets")
+        .counter("access_log_delivered_records", logs.delivered.get());
+    let dropped = [
+        ("buffer_full", &logs.overflowed),
+        ("rejected", &logs.rejected),
+        ("quota", &logs.over_quota),
+        ("unavailable", &logs.expired),
+    ];
+    let dropped = dropped.map(|(reason, count)| (label("reason", reason), count.get()));
+    page.help("S3 access log records that were dropped")
+        .counters("access_log_dropped_records", dropped);
 }

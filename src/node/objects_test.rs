@@ -79,7 +79,7 @@ async fn slow_downloads_do_not_block_new_reads() {
     for _ in 0..READ_CHUNKS_MAX / 2 + READ_CHUNKS_MAX / 4 + 9 {
         let opening = site
             .objects
-            .open(&bucket, &key, &version, 0..version.size, &admission);
+            .open(&bucket, &key, &version, None, 0..version.size, &admission);
         let opened = timeout(DEADLINE, Box::pin(opening)).await;
         slow.push(opened.expect("a read permit is available").unwrap());
     }

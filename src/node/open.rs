@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::config::ClusterConfig;
 use crate::node::bootstrap::stored_bootstrap;
+use crate::node::encryption::Encryption;
 use crate::node::options::NodeOptions;
 use crate::node::start_error::{StartError, with_component};
 use crate::ports::clock::{Clock, SystemClock};
@@ -23,6 +24,7 @@ pub(super) struct OpenedStore {
 pub(super) async fn open_store(
     cluster: &ClusterConfig,
     options: &NodeOptions,
+    encryption: Option<&Encryption>,
 ) -> Result<OpenedStore, StartError> {
     let config = RocksConfig {
         block_cache_bytes: usize::try_from(cluster.storage.block_cache_bytes).unwrap_or(usize::MAX),
@@ -39,12 +41,13 @@ pub(super) async fn open_store(
         now,
     };
     let (dir, new_incarnation) = (options.data.clone(), options.new_incarnation);
+    let cipher = encryption.map(|encryption| Arc::clone(&encryption.cipher));
     // A torn log tail is nearly always an unacknowledged write, but a disk that ignored an fsync
     // looks the same, so a single-node region starts a new incarnation (decision 0008). The
     // identity of a Raft member must not change: its region starts new incarnations through Raft
     // (decision 0046). Opening replays the write-ahead log, which blocks on the disk.
     let opened = tokio::task::spawn_blocking(move || -> Result<OpenedStore, StartError> {
-        let (store, report) = RocksStore::open(&dir, config)?;
+        let (store, report) = RocksStore::open_with(&dir, config, cipher.clone())?;
         let mut identity = check_or_create(&store, &dir, &expected)?;
         let is_torn = report.truncated_tail.is_some();
         let is_member = stored_bootstrap(&store)?.region_in_use().is_some();
@@ -64,12 +67,16 @@ pub(super) async fn open_store(
         // A crash can leave temporary files. The directory usually does not exist.
         let _ = std::fs::remove_dir_all(dir.join(SCRATCH_DIRECTORY));
         let store = Arc::new(store);
-        let chunks = FileChunks::open(&dir, Arc::<RocksStore>::clone(&store), Arc::new(clock))?;
+        let chunks = FileChunks::open(&dir, Arc::<RocksStore>::clone(&store), cipher, Arc::new(clock))?;
         Ok(OpenedStore {
             store,
             chunks: Arc::new(chunks),
             identity,
         })
     });
-    with_component("the store", opened.await)?
+    let opened = with_component("the store", opened.await)??;
+    if let Some(encryption) = encryption {
+        encryption.register(&opened.chunks);
+    }
+    Ok(opened)
 }

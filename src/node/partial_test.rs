@@ -16,7 +16,7 @@ use crate::model::errors::RegionError;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::partition_set::PartitionSet;
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::record::RecordType;
 use crate::model::request::{
     Action, Operation, PageRequest, Precondition, Query, Request, Transaction, WriteRequest,

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use crate::config::{ClusterConfig, NodeConfig, RegionConfig};
 use crate::model::ids::{NodeId, RegionId};
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::pauses::{LinkPause, LinkPauses};
-use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::region_list::{NodeAddress, RegionList};
 use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
@@ -41,11 +41,22 @@ pub(super) async fn load_regions(
     let stored = stored.map(|bytes| decode_region_list(&bytes)).transpose();
     let stored = stored.map_err(ReadError::from)?;
     let can_serve = is_synced(ports.store.as_ref(), SYSTEM_PARTITION)?;
+    let initial = || {
+        if let Some(parent) = &ports.parent {
+            return parent.first_list.clone();
+        }
+        let list = RegionList::provisional(configured()).with_secondaries(cluster.secondaries.clone());
+        list.expect("the parser has checked the roles")
+    };
     let list = match stored.clone() {
         Some(list) if can_serve || !list.is_provisional() => list.recorded(),
-        None if can_serve => RegionList::provisional(configured()).recorded(),
-        _ => RegionList::provisional(configured()),
+        None if can_serve => initial().recorded(),
+        _ => initial(),
     };
+    if list.secondary(&identity.region) != cluster.secondaries.get(&identity.region).copied() {
+        tracing::warn!(%list, "this region's role in regions.toml differs from the region list, which takes \
+             precedence: update the file, or use `atoll region promote` or `atoll region demote`");
+    }
     if stored.as_ref() != Some(&list) {
         let mut set = WriteSet::new();
         set.put(Family::Meta, &meta::region_list(), &encode_region_list(&list));
@@ -57,6 +68,8 @@ pub(super) async fn load_regions(
             node: identity.node,
         },
         configured: configured().collect(),
+        hubs: cluster.hubs.clone(),
+        is_placement: ports.parent.is_some(),
         partitions: cluster.partitions,
         heartbeat_interval: cluster.replication.heartbeat_interval,
         clock: Arc::clone(clock),

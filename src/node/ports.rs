@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::auth::audit::AuditLog;
 use crate::catalog::access::AccessRules;
+use crate::node::placements::{ParentEngine, PlacementStorage};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::chunks::ChunkStore;
 use crate::ports::clock::Clock;
@@ -16,6 +17,7 @@ use crate::supervision::Supervisor;
 use crate::telemetry::tracer::TraceOptions;
 
 /// External dependencies and startup options of a node.
+#[derive(Clone)]
 pub struct NodePorts {
     /// Root of the node's supervision tree, which survives configuration reloads.
     pub supervisor: Arc<Supervisor>,
@@ -51,6 +53,10 @@ pub struct NodePorts {
     pub audit: Option<Arc<AuditLog>>,
     /// Directory for the temporary files of backups and restores. Created on demand.
     pub scratch: PathBuf,
+    /// Storage for the engines of placements. If `None`, no such engines are started.
+    pub placements: Option<Arc<dyn PlacementStorage>>,
+    /// The node's global engine, if these are the ports of a placement's engine.
+    pub parent: Option<Arc<ParentEngine>>,
 }
 
 impl NodePorts {

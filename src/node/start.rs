@@ -8,14 +8,17 @@ use crate::auth::audit::{AuditLog, Call};
 use crate::catalog::access::AccessRules;
 use crate::config::ClusterConfig;
 use crate::coordinator::configuration::Configuration;
+use crate::coordinator::encryption::EncryptionAdmin;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::node::access::access_rules;
 use crate::node::assemble::{Assembly, NodeHooks};
+use crate::node::encryption::Encryption;
 use crate::node::fence::Fence;
 use crate::node::metrics::NodeMetrics;
 use crate::node::open::{SCRATCH_DIRECTORY, open_store};
 use crate::node::options::NodeOptions;
+use crate::node::placements::DiskStorage;
 use crate::node::ports::NodePorts;
 use crate::node::reloadable_server::ReloadableServer;
 use crate::node::servers::{Listeners, Servers};
@@ -45,6 +48,8 @@ struct NodeResources {
     is_replica_id_confirmed: bool,
     store: Arc<RocksStore>,
     chunks: Arc<FileChunks>,
+    placements: Arc<DiskStorage>,
+    encryption: Option<Arc<Encryption>>,
     identity: Identity,
     committer: Arc<CommitterThread>,
     metrics: Arc<NodeMetrics>,
@@ -106,7 +111,8 @@ impl Node {
         // This raises the open file limit, which the store reads when it opens.
         let limits = listeners.limits(cluster, options.nodes_in_process);
         permissions::restrict(&options.data);
-        let opened = open_store(cluster, &options).await?;
+        let encryption = Encryption::start(cluster, &options, &storage).await?;
+        let opened = open_store(cluster, &options, encryption.as_deref()).await?;
 
         let metrics = Arc::new(NodeMetrics::default());
         let store: Arc<dyn Store> = Arc::<RocksStore>::clone(&opened.store);
@@ -118,6 +124,8 @@ impl Node {
         )?);
         watch_threads(&committer, &opened.chunks, &audit, &storage);
         let resources = NodeResources {
+            placements: Arc::new(DiskStorage::new(&options, encryption.clone())),
+            encryption,
             options,
             supervisor,
             _subtrees: [storage, api],
@@ -249,6 +257,7 @@ impl Node {
         // Flush the last audit log entries.
         let _ = self.resources.audit.head().await;
         self.resources.supervisor.stop().await;
+        self.resources.placements.close_all().await;
         let (committer, store) = (
             Arc::clone(&self.resources.committer),
             Arc::clone(&self.resources.store),
@@ -293,14 +302,25 @@ impl NodeResources {
             access,
             audit: Some(Arc::clone(&self.audit)),
             scratch: self.options.data.join(SCRATCH_DIRECTORY),
+            placements: Some(Arc::<DiskStorage>::clone(&self.placements)),
+            parent: None,
         };
         let (metrics, store) = (Arc::clone(&self.metrics), Arc::clone(&self.store));
         let credentials = network.credentials();
         let (read_credentials, https) = (Arc::clone(&credentials), self.https.clone());
+        let encryption = self.encryption.clone();
         let hooks = NodeHooks {
             credentials,
+            encryption: encryption.clone().map(|encryption| encryption as _),
             render_metrics: Box::new(move |handles| {
-                metrics.render(handles, &store, &read_credentials(), https.as_deref())
+                let encryption = encryption.as_deref().map(EncryptionAdmin::view);
+                metrics.render(
+                    handles,
+                    &store,
+                    &read_credentials(),
+                    https.as_deref(),
+                    encryption.as_ref(),
+                )
             }),
             requests: Arc::<NodeMetrics>::clone(&self.metrics),
             lag: Arc::<NodeMetrics>::clone(&self.metrics),

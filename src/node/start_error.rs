@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use crate::auth::AuthKeyError;
 use crate::config::{ConfigError, HostPort};
 use crate::model::ids::{NodeId, RegionId};
+use crate::node::encryption::KeyError;
 use crate::ports::error_chain;
 use crate::ports::store::StoreError;
 use crate::region::bootstrap::BootstrapRegionError;
@@ -27,6 +28,8 @@ pub enum StartError {
     },
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error("failed to load the key for encryption at rest")]
+    Encryption(#[from] KeyError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error("failed to read the data directory")]

@@ -15,7 +15,7 @@ use crate::model::consensus::REGION_GROUP;
 use crate::model::hlc::{Hlc, check_time};
 use crate::model::ids::{Incarnation, Key, PartitionCount, PartitionId, ReplicaId};
 use crate::model::partition_set::PartitionSet;
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::raft::{RaftNodeId, Term};
 use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::request::{Action, Query, Request};

@@ -21,16 +21,20 @@ use crate::model::digest::{Digest, RowHasher};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{LogIndex, PartitionCount, PartitionId};
 use crate::model::partition::PartitionState;
+use crate::model::placement::CopyId;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::rows::{Row, Summary, TombstoneTally, chunks_of};
 use crate::model::usage::{Growth, NamespaceUsage, UsageChanges};
+use crate::node::placements::PLACEMENTS_DIRECTORY;
 use crate::objects::GC_PASSES_PER_GRACE_PERIOD;
 use crate::ports::clock::{Clock as _, SystemClock};
 use crate::ports::store::{Family, Store, StoreError};
 use crate::storage::partition::{
     LoadError, PurgeEntries, SearchIndex, SnapshotError, StoredRows, finish_drops, load,
 };
-use crate::storage::{Identity, IdentityError, RocksConfig, RocksStore, VerifiedChunks, read, verify_chunks};
+use crate::storage::{
+    Cipher, Identity, IdentityError, RocksConfig, RocksStore, VerifiedChunks, read, verify_chunks,
+};
 use crate::wire::codec::DecodeError;
 use crate::wire::idempotency::{decode_record, decode_tally};
 use crate::wire::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
@@ -82,6 +86,8 @@ pub enum VerifyError {
     /// A partition cannot be loaded.
     #[error("failed to load partition {0}")]
     Load(PartitionId, #[source] LoadError),
+    #[error("failed to list {0}")]
+    Placements(PathBuf, #[source] std::io::Error),
     /// An interrupted replica drop cannot be completed.
     #[error(transparent)]
     Drop(#[from] SnapshotError),
@@ -91,13 +97,14 @@ pub enum VerifyError {
 /// retention time for unreferenced chunks. Calls `progress` after each partition.
 pub fn verify(
     dir: &Path,
+    cipher: Option<Arc<Cipher>>,
     garbage_grace: Duration,
     mut progress: impl FnMut(PartitionId),
 ) -> Result<VerifyReport, VerifyError> {
     if !dir.join("db").is_dir() {
         return Err(VerifyError::Missing(dir.to_owned()));
     }
-    let (store, opened) = RocksStore::open(dir, RocksConfig::default())?;
+    let (store, opened) = RocksStore::open_with(dir, RocksConfig::default(), cipher.clone())?;
     let store: Arc<dyn Store> = Arc::new(store);
     let identity = read(store.as_ref(), dir)?.ok_or_else(|| VerifyError::NoIdentity(dir.to_owned()))?;
     let partitions = identity.partitions;
@@ -131,10 +138,24 @@ pub fn verify(
     // and one for it to finish.
     let unused_for = garbage_grace + garbage_grace / GC_PASSES_PER_GRACE_PERIOD * 2;
     let now = SystemClock::default().now();
-    report.chunks = verify_chunks(dir, &store, unused_for, now, |finding| {
+    report.chunks = verify_chunks(dir, &store, cipher, unused_for, now, |finding| {
         report.add_finding(finding);
     })?;
     Ok(report)
+}
+
+/// Returns the copies of placements in a data directory. Each can be passed to [`verify`].
+pub fn placement_copies(dir: &Path) -> Result<BTreeMap<CopyId, PathBuf>, VerifyError> {
+    let (parent, mut copies) = (dir.join(PLACEMENTS_DIRECTORY), BTreeMap::new());
+    let failed = |error| VerifyError::Placements(parent.clone(), error);
+    if parent.try_exists().map_err(failed)? {
+        for entry in parent.read_dir().map_err(failed)? {
+            let entry = entry.map_err(failed)?;
+            let copy = entry.file_name().to_str().and_then(CopyId::parse);
+            copies.extend(copy.map(|copy| (copy, entry.path())));
+        }
+    }
+    Ok(copies)
 }
 
 impl VerifyReport {

@@ -13,7 +13,7 @@ use self::Needs::{FullNode, Nothing, Peers, Raft, RaftStartup};
 use crate::auth::{self, AuthKey};
 use crate::config::ClusterConfig;
 use crate::model::ids::{NodeId, RegionId};
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::node::metrics_page::Page;
 use crate::node::test_cluster::objects::content;
 use crate::node::test_cluster::{ClusterNode, DEADLINE, TestCluster, check, until, wait_until};
@@ -36,8 +36,10 @@ enum Needs {
     Raft,
     /// The region has several nodes, and the activity finishes once they have a quorum.
     RaftStartup,
-    /// The node is a [`Node`] with HTTPS, an `auth.key`, a backup and a sink.
+    /// The node is a [`Node`] with HTTPS, an `auth.key`, encryption, a backup and a sink.
     FullNode,
+    /// The region belongs to a placement.
+    Placement,
 }
 
 /// The name, kind, criticality and condition of every activity. The dialers follow the peer
@@ -46,6 +48,8 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("storage/committer", Thread, true, FullNode),
     ("storage/chunk-writer", Thread, true, FullNode),
     ("storage/audit-writer", Thread, false, FullNode),
+    ("storage/root-key", Worker, false, FullNode),
+    ("storage/encryption", Worker, false, FullNode),
     ("api/listener", Task, true, FullNode),
     ("api/certificates", Worker, false, FullNode),
     ("transport/acceptor", Task, true, FullNode),
@@ -69,6 +73,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("coordinator/departures", Worker, false, Nothing),
     ("coordinator/usage", Worker, false, Nothing),
     ("coordinator/dropped-data", Worker, false, Nothing),
+    ("coordinator/escrow", Worker, false, Nothing),
     ("coordinator/access-keys", Worker, false, FullNode),
     ("coordinator/oidc-keys", Worker, false, FullNode),
     ("coordinator/audit-head", Worker, false, FullNode),
@@ -85,9 +90,12 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("objects/lifecycle", Worker, false, Nothing),
     ("objects/orphaned-uploads", Worker, false, Nothing),
     ("objects/scrubber", Worker, false, Nothing),
+    ("objects/access-logs", Worker, false, Nothing),
     ("erasure/jobs", Worker, false, Nothing),
     ("erasure/delete", Worker, false, Nothing),
     ("erasure/purge", Worker, false, Nothing),
+    ("placements/host", Task, false, Nothing),
+    ("placements/engine", Task, false, Needs::Placement),
     ("feeds/frontier", Worker, false, Nothing),
     ("feeds/consumers", Worker, false, Nothing),
     ("feeds/sink", Worker, false, FullNode),
@@ -249,8 +257,8 @@ async fn startup_activities_finish_after_a_panic() {
     cluster.stop().await;
 }
 
-/// Starts a [`Node`] that keeps its data next to `certificates`. Also returns its S3 URL.
-async fn start_full_node(certificates: &CertificateDir) -> (Node, String) {
+/// Starts a [`Node`] that keeps its data next to `certificates`. Also returns its configuration.
+pub(super) async fn start_full_node(certificates: &CertificateDir) -> (Node, ClusterConfig) {
     let (region, node): (RegionId, NodeId) = ("us".parse().unwrap(), "us-1".parse().unwrap());
     let validity = Validity::days(SystemTime::now(), 365).unwrap();
     let pair = certificates
@@ -261,7 +269,8 @@ async fn start_full_node(certificates: &CertificateDir) -> (Node, String) {
     certificates.write_node(node, &pair, Overwrite::Keep).unwrap();
     let dir = certificates.ca_certificate().parent().unwrap().to_owned();
     AuthKey::create(&dir.join(auth::FILE_NAME)).unwrap();
-    let target = dir.join("backup");
+    let (target, root_key) = (dir.join("backup"), dir.join("root.key"));
+    crate::node::add_root_key(&root_key).await.unwrap();
     let options = NodeOptions {
         region,
         node,
@@ -281,7 +290,8 @@ async fn start_full_node(certificates: &CertificateDir) -> (Node, String) {
         let text = format!(
             "cluster = 'test'
             partitions = 2
-            backup = [{{name = 'main', region = 'us', target = {target:?}}}]
+            backup = [{{name = 'main', region = 'us', target = {target:?}, key_file = {root_key:?}}}]
+            encryption = {{key_file = {root_key:?}}}
             sink = [{{name = 'hook', url = 'http://127.0.0.1:1'}}]
             [auth]
             anonymous = 'admin'
@@ -299,7 +309,7 @@ async fn start_full_node(certificates: &CertificateDir) -> (Node, String) {
             kit::surface().configuration,
         ))
         .await;
-        started.map(|node| (node, format!("https://{s3}")))
+        started.map(|node| (node, config))
     })
     .await
 }
@@ -308,7 +318,8 @@ async fn start_full_node(certificates: &CertificateDir) -> (Node, String) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_activity_of_a_full_node_recovers_from_a_panic() {
     let certificate = TestCertificate::new();
-    let (node, s3_url) = Box::pin(start_full_node(&certificate.dir)).await;
+    let (node, config) = Box::pin(start_full_node(&certificate.dir)).await;
+    let s3_url = config.s3_url(&node.id()).unwrap();
     assert_matches_table(node.workers(), &[Nothing, FullNode]);
     for (name, ..) in activities(&[FullNode]) {
         crash_and_recover(node.workers(), name).await;

@@ -20,7 +20,7 @@ use crate::model::limits;
 use crate::model::notification::{Cause, EventType, Notification};
 use crate::model::object::upload_part;
 use crate::model::partition_set::PartitionSet;
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::record::Version;
 use crate::model::request::{
     Action, Operation, Origin, Precondition, Query, Request, Transaction, WriteRequest,

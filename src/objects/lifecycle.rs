@@ -1,5 +1,5 @@
-//! Hourly expiration of objects, noncurrent versions and incomplete uploads according to [lifecycle
-//! rules](crate::model::lifecycle).
+//! Periodic expiration of objects, noncurrent versions and incomplete uploads according to
+//! [lifecycle rules](crate::model::lifecycle).
 //!
 //! Objects are expired by the bucket's home region, and uploads by the region that stores their
 //! records. Within that region, each partition leader handles its keys.
@@ -33,8 +33,6 @@ use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle
 use crate::telemetry::counts::NodeCounters;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
-
-const INTERVAL: Duration = Duration::from_millis(limits::LIFECYCLE_INTERVAL_MS);
 
 /// Parses a bucket's lifecycle rules from their protocol-specific format. Returns `None` if they
 /// are invalid.
@@ -95,10 +93,12 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
-    pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
+    pub(crate) fn start(self: Arc<Self>, interval: Duration, supervisor: &Supervisor) {
         // Add jitter, so that nodes that start together do not scan together.
-        let jitter = Duration::from_millis(self.identity.boot_id % limits::LIFECYCLE_INTERVAL_MS);
-        let schedule = Schedule::every(INTERVAL).first_after(jitter);
+        let jitter = Duration::from_millis(
+            self.identity.boot_id % u64::try_from(interval.as_millis()).unwrap_or(u64::MAX),
+        );
+        let schedule = Schedule::every(interval).first_after(jitter);
         supervisor.spawn_periodic(Spec::new("lifecycle"), schedule, self, Self::run);
     }
 
@@ -139,7 +139,7 @@ impl Lifecycle {
                 Err(error) => {
                     // The supervisor logs only the error that is returned.
                     if let Some(error) = last_error.replace(format!("bucket {}: {error}", walk.bucket)) {
-                        tracing::warn!(%region, %error, "failed to apply lifecycle rules; retrying in an hour");
+                        tracing::warn!(%region, %error, "failed to apply lifecycle rules; retrying in the next scan");
                     }
                     false
                 }

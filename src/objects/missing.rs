@@ -20,7 +20,7 @@ use crate::model::errors::RegionError;
 use crate::model::ids::{Key, Namespace, NodeId, SubKey};
 use crate::model::limits;
 use crate::model::object::{ChunkId, ObjectBytes};
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::{ListedObject, ObjectEntry, ObjectPage, QueryResult};
 use crate::model::session::Consistency;

@@ -17,6 +17,7 @@
 
 mod expirer;
 mod failure;
+mod frames;
 mod garbage;
 mod lifecycle;
 mod missing;
@@ -33,6 +34,7 @@ mod sweep;
 mod upload;
 
 pub(crate) use expirer::Expirer;
+pub(crate) use frames::Sealer;
 pub(crate) use garbage::{GC_PASSES_PER_GRACE_PERIOD, GarbageCollector};
 pub(crate) use lifecycle::Lifecycle;
 pub(crate) use missing::{MissingObject, MissingObjects, ScanPosition};

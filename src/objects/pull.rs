@@ -175,7 +175,8 @@ impl ChunkPuller {
             for (chunks, includes_other_regions) in [(cross_region, true), (intra_region, false)] {
                 let batches = chunks.chunks(limits::PULL_CHUNKS_MAX);
                 pulls.extend(batches.map(|chunks| {
-                    self.pull_from_sources(partition, chunks.to_vec(), includes_other_regions)
+                    let is_overdue = chunks.iter().any(|chunk| overdue.contains(chunk));
+                    self.pull_from_sources(partition, chunks.to_vec(), includes_other_regions, is_overdue)
                 }));
             }
         }
@@ -190,9 +191,14 @@ impl ChunkPuller {
         partition: PartitionId,
         mut missing: Vec<ChunkId>,
         includes_other_regions: bool,
+        is_overdue: bool,
     ) -> Option<FailedPut> {
         let mut failed = None;
         for source in self.replicator.chunk_sources(partition, includes_other_regions) {
+            // Wait for the hub's copy, so that a spoke does not upload a chunk to every region.
+            if !is_overdue && self.replicator.is_behind_hub(&source) {
+                continue;
+            }
             let mut requested = std::mem::take(&mut missing);
             while !requested.is_empty() {
                 let started_at = Instant::now();

@@ -18,6 +18,7 @@ use crate::model::errors::RegionError;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::object::{ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
+use crate::objects::frames::Opener;
 use crate::objects::replicas::ChunkReplicas;
 use crate::ports::chunks::{ChunkPin, ChunkStore};
 
@@ -131,6 +132,17 @@ impl ChunkPermits {
 }
 
 impl ObjectReader {
+    /// Converts a reader of ciphertext to a reader of plaintext, and decrypts the first frame.
+    pub(super) async fn decrypt(self, opener: Opener) -> Result<Self, RegionError> {
+        let mut rest = opener.open(self).fuse().boxed();
+        let first = rest.next().await.transpose()?;
+        Ok(Self {
+            first,
+            rest,
+            _pins: Vec::new(),
+        })
+    }
+
     /// Pins an object's chunks in `stored`, checks that `range` is available and reads its first
     /// chunk.
     pub(super) async fn open(

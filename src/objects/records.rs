@@ -17,7 +17,7 @@ use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::object::{ChunkId, ObjectVersion};
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::request::{Action, Operation, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;

@@ -6,20 +6,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::Stream;
+use futures_util::{Stream, StreamExt as _};
 use tokio::time::Instant;
 
 use crate::admission::Admission;
+use crate::auth::envelope::Secret;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
 use crate::coordinator::local_chunks::LocalChunks;
 use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::object::{ChunkId, ObjectVersion};
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::request::{Action, Operation, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
+use crate::model::sse;
+use crate::objects::frames::{Opener, Sealer};
 use crate::objects::read::ObjectReader;
 use crate::objects::records::RecordExecutor;
 use crate::objects::replicas::ChunkReplicas;
@@ -96,8 +99,40 @@ impl Objects {
         E: Send,
     {
         self.uploader
-            .store(to, declared_size, body, on_data, admission)
+            .store(to, declared_size, false, body, on_data, admission)
             .await
+    }
+
+    /// Like [`Self::store`], but encrypts the body if there is a `sealer`. The sizes and the bytes
+    /// passed to `on_data` are those of the plaintext.
+    pub(crate) async fn store_sealed<S, E>(
+        &self,
+        to: &Destination<'_>,
+        declared_size: Option<u64>,
+        body: S,
+        sealer: Option<Sealer>,
+        mut on_data: impl FnMut(&[u8]) + Send,
+        admission: &Admission,
+    ) -> Result<Stored, StoreFailure<E>>
+    where
+        S: Stream<Item = Result<Bytes, E>> + Send + Unpin,
+        E: Send,
+    {
+        let Some(sealer) = sealer else {
+            return self.store(to, declared_size, body, on_data, admission).await;
+        };
+        let (segment, mut size) = (sealer.segment, 0);
+        let frames = sealer.seal(body, |bytes: &[u8]| {
+            size += bytes.len() as u64;
+            on_data(bytes);
+        });
+        let (frames, declared_size) = (frames.boxed(), declared_size.map(sse::sealed_size));
+        let storing = self
+            .uploader
+            .store(to, declared_size, true, frames, |_: &[u8]| {}, admission);
+        let mut stored = storing.await?;
+        (stored.size, stored.segment) = (size, Some(segment));
+        Ok(stored)
     }
 
     /// Concatenates `parts` into one object with [`Uploader::join`].
@@ -111,7 +146,7 @@ impl Objects {
     }
 
     /// Opens a byte range of an object. Reads the first chunk before returning, so that an error
-    /// can still be reported to the client.
+    /// can still be reported to the client. An SSE-C or SSE-KMS object requires its `data_key`.
     ///
     /// # Errors
     /// Fails if any chunk in the range is stored only on unreachable nodes.
@@ -120,11 +155,24 @@ impl Objects {
         bucket: &Namespace,
         key: &Key,
         version: &ObjectVersion,
+        data_key: Option<Arc<Secret>>,
         range: Range<u64>,
         admission: &Admission,
     ) -> Result<ObjectReader, RegionError> {
         let (stored, partition) = (self.chunks.stored(), self.partition(bucket, key));
-        ObjectReader::open(&self.replicas, stored, partition, version, range, admission).await
+        let opener = match (version.encryption.envelope(), data_key) {
+            (None, _) => None,
+            (Some(_), Some(data_key)) => Some(Opener::new(data_key, version, &range)?),
+            (Some(_), None) => return Err(RegionError::unexpected()),
+        };
+        let range = opener
+            .as_ref()
+            .map_or(range, |opener| opener.stored_range.clone());
+        let reader = ObjectReader::open(&self.replicas, stored, partition, version, range, admission).await?;
+        match opener {
+            Some(opener) => reader.decrypt(opener).await,
+            None => Ok(reader),
+        }
     }
 
     /// Checks that every chunk of a version is stored on a reachable node.
@@ -214,8 +262,10 @@ impl Objects {
             .await?;
         let home = self.namespaces.get(&request.namespace).home_region;
         let regions = [Some(self.identity.region), request.region, home];
+        let primaries = self.records.peers.primaries_for(self.identity.region);
+        let regions: Vec<_> = regions.into_iter().flatten().chain(primaries).collect();
         let in_doubt = |chunk| {
-            regions.into_iter().flatten().map(move |region| InDoubt {
+            regions.iter().map(move |&region| InDoubt {
                 chunk,
                 partition,
                 region,

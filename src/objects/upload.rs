@@ -20,7 +20,8 @@ use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
+use crate::model::sse::{self, Segment};
 use crate::objects::replicas::ChunkReplicas;
 use crate::objects::reservation::{Destination, Reservation, Reservations, UploadKind};
 use crate::ports::chunks::ChunkPin;
@@ -39,6 +40,8 @@ const HASH_YIELD_BYTES: usize = 64 * 1024;
 pub(crate) struct Stored {
     pub(crate) size: u64,
     pub(crate) bytes: ObjectBytes,
+    /// Set if the data was sealed. `size` is then the size of the plaintext.
+    pub(crate) segment: Option<Segment>,
     _pins: Vec<ChunkPin>,
     _reservation: Option<Reservation>,
 }
@@ -48,6 +51,7 @@ impl Stored {
         Self {
             size: bytes.len() as u64,
             bytes: ObjectBytes::Inline(bytes),
+            segment: None,
             _pins: Vec::new(),
             _reservation: None,
         }
@@ -92,6 +96,7 @@ impl Uploader {
         &self,
         to: &Destination<'_>,
         declared_size: Option<u64>,
+        is_sealed: bool,
         mut body: S,
         mut on_data: impl FnMut(&[u8]) + Send,
         admission: &Admission,
@@ -103,6 +108,7 @@ impl Uploader {
         let (started_at, mut upload) = (Instant::now(), Upload::new(self, to, admission));
         let size_max = match to.kind {
             UploadKind::Restore { .. } => u64::MAX,
+            _ if is_sealed => sse::sealed_size(limits::OBJECT_UPLOAD_BYTES_MAX),
             _ => limits::OBJECT_UPLOAD_BYTES_MAX,
         };
         match declared_size.filter(|size| *size > limits::OBJECT_INLINE_BYTES_MAX as u64) {
@@ -158,7 +164,7 @@ impl Uploader {
         parts: &[Arc<ObjectVersion>],
         admission: &Admission,
     ) -> Result<Stored, RegionError> {
-        let size: u64 = parts.iter().map(|part| part.size).sum();
+        let size: u64 = parts.iter().map(|part| part.stored_size()).sum();
         let inline = parts.iter().map(|part| match &part.bytes {
             ObjectBytes::Inline(bytes) => Some(&bytes[..]),
             _ => None,
@@ -350,6 +356,7 @@ impl<'a> Upload<'a> {
         Ok(Stored {
             size,
             bytes,
+            segment: None,
             _pins: self.pins,
             _reservation: Some(self.reservation),
         })

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::catalog::loader::CatalogLoader;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
+use crate::catalog::scope::EngineScope;
 use crate::model::ids::{Namespace, PartitionCount, PartitionId};
 use crate::model::record::RecordId;
 use crate::model::usage::{NamespaceUsage, Quota, allowance};
@@ -17,6 +18,7 @@ use crate::storage::partition::{EntryBuilder, EntryError, ReadError, outcome_byt
 pub(crate) struct Catalogs {
     pub(crate) loader: Arc<CatalogLoader>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) scope: EngineScope,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) partition_count: PartitionCount,
 }
@@ -58,7 +60,7 @@ impl Catalogs {
             // bound object data stored in chunks, so track those quotas within the entry.
             if write.operation.record_type().has_chunks() {
                 for (holder, bytes) in self.namespaces.byte_quotas(&write.namespace) {
-                    let usage = self.quotas.usage.in_region(&holder);
+                    let usage = self.quotas.stored_in_region(&holder);
                     let quota = Quota {
                         records: None,
                         bytes: Some(bytes),

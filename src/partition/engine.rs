@@ -203,6 +203,7 @@ impl PartitionEngine {
             }
             None if self.inbox.is_empty() && self.pending.is_empty() => return self.go_idle(),
             None => self.build(now, |engine, builder| {
+                builder.record_loss(engine.services.local_replica.declared_loss());
                 let is_write_due = std::mem::take(&mut engine.is_write_due) && !engine.pending.is_empty();
                 let bytes = match is_write_due {
                     true => 0,
@@ -301,6 +302,9 @@ impl PartitionEngine {
                     // Drift was checked when the commit was offered. Do not recheck, because the
                     // clock may have been set back since.
                     self.services.hybrid_clock.observe(next.commit.last_hlc());
+                    if next.commit.origin.region == self.services.identity.region {
+                        builder.record_loss(Some(next.commit.origin.incarnation));
+                    }
                     builder.add_commit(next)?;
                 }
             }
@@ -371,7 +375,8 @@ impl PartitionEngine {
     }
 
     /// Rechecks the conditions that may have changed while a write was queued: the region's
-    /// membership, the leadership epoch, the bucket settings and the client's limit on bytes read.
+    /// membership, the leadership epoch, the binding, the bucket settings and the client's limit on
+    /// bytes read.
     fn check_write(&self, write: &PendingWrite, now: Tick) -> Result<(), RegionError> {
         let region = self.services.identity.region;
         let (list, writes) = (self.services.peers.list(), &write.transaction.writes);
@@ -393,12 +398,11 @@ impl PartitionEngine {
         {
             return Err(self.not_leader());
         }
-        if self
-            .services
-            .catalogs
-            .namespaces
-            .is_superseded(&write.transaction)
-        {
+        let catalogs = &self.services.catalogs;
+        catalogs
+            .scope
+            .check_transaction(&catalogs.namespaces, &write.transaction)?;
+        if catalogs.namespaces.is_superseded(&write.transaction) {
             return Err(RegionError::BucketChanged);
         }
         write.admission.check_read_credit(now)

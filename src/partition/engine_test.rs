@@ -10,7 +10,7 @@ use crate::admission::pools::{Share, ShareKind};
 use crate::model::change::{Change, Commit, ConflictPolicy, Content, Delta, EncodedCommit, Replaces};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Key, SubKey};
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::{Operation, Precondition, Transaction, WriteRejection, WriteRequest};
 use crate::model::vector::VersionVector;

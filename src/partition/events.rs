@@ -16,7 +16,7 @@ use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::{is_version, owning_version};
 use crate::model::partition::PartitionState;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::{RecordType, RowId};
 use crate::model::rows::Row;
 use crate::model::vector::{Dot, VersionVector};
@@ -56,6 +56,10 @@ pub(crate) fn value_of(reader: &Reader<'_>, id: &RowId) -> Result<Option<Value>,
         Row::Counter(row) => Some(Value::Counter {
             value: row.value(),
             expires_at,
+        }),
+        Row::Bounded(row) => row.ledger().map(|ledger| Value::Bounded {
+            value: ledger.value(),
+            floor: ledger.floor,
         }),
         Row::Member(_) => Some(Value::Member { expires_at }),
         Row::Field(row) => row.visible().map(|field| Value::Field {

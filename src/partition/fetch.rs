@@ -1,8 +1,8 @@
 //! Fetches missing commits from other regions (design rule 5). Tries their origin first, then the
 //! region known to have them, then all other regions.
 //!
-//! This is the only path on which a region relays another region's commits, so responses are
-//! validated against the requested range (decision 0034).
+//! Any region can relay another region's commits on this path, so responses are validated
+//! against the requested range (decision 0034).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -136,8 +136,12 @@ impl Fetcher {
             replica: missing.replica,
             seq: missing.last_seq,
         };
-        let first = [missing.replica.region, missing.holder].into_iter();
-        let all = first.chain(self.peers.iter().map(|peer| peer.region()));
+        let mut first = [missing.replica.region, missing.holder];
+        // Prefer a hub's copy to a request through that hub.
+        first.sort_by_key(|region| !self.peers.routing.layout.are_neighbors(self.region, *region));
+        let all = first
+            .into_iter()
+            .chain(self.peers.iter().map(|peer| peer.region()));
         let mut seen = BTreeSet::from([self.region]);
         let regions: Vec<RegionId> = all.filter(|region| seen.insert(*region)).collect();
         regions.into_iter().flat_map(move |region| {

@@ -41,8 +41,9 @@ impl PartitionEngine {
         self.begin_install();
         let at = entry.built.entry.at;
         let (store, partition) = (Arc::clone(&self.services.database.store), self.partition);
+        let region = self.services.identity.region;
         Command::Install(Box::new(move || {
-            join_rows(store.as_ref(), partition, &StoredJoin { at, applied })
+            join_rows(store.as_ref(), partition, &StoredJoin { at, applied, region })
         }))
     }
 

@@ -8,7 +8,7 @@ use crate::model::ids::{Key, PartitionCount, SubKey};
 use crate::model::object::{
     NULL_VERSION, ObjectBytes, null_version, parse_upload_part, upload_part, upload_upper_bound,
 };
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::results::{ListedObject, ObjectEntry, ObjectPage, QueryResult, UploadPartView, UploadView};
 use crate::model::rows::{ObjectSummary, Row, Summary};

@@ -9,7 +9,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::limits;
 use crate::model::partition_set::PartitionSet;
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::record::{RecordId, RowId};
 use crate::model::request::PageRequest;
 use crate::model::results::{FieldPage, ListedKey, ListingPage, MemberPage};

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 
 use crate::model::ids::{Key, PartitionCount};
 use crate::model::limits;
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::search::{Attribute, Comparison, FoundObject, IndexState, Search, SearchPage};
 use crate::partition::reading::PartitionFilter;

@@ -13,16 +13,18 @@ use std::time::Duration;
 use futures_util::future::join;
 use tokio::time::{sleep, timeout};
 
+use crate::model::hubs::routes::Route;
 use crate::peers::boot_ids::BootIds;
 use crate::peers::connection::PeerConnection;
 use crate::peers::error::ConnectionError;
 use crate::peers::handshake::Handshaker;
 use crate::peers::region_lists;
 use crate::peers::service::PeerService;
+use crate::peers::tunnel::Tunnels;
 use crate::ports::clock::Clock;
 use crate::ports::entropy::Entropy;
 use crate::ports::error_chain;
-use crate::ports::link::{Connection, DialTarget, LinkError, Network, Stream};
+use crate::ports::link::{Connection, DialTarget, Network, Stream};
 use crate::supervision::{Activity, Failure};
 use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::Introduction;
@@ -56,6 +58,8 @@ pub(super) struct Dialer {
     pub(super) boot_ids: Arc<BootIds>,
     pub(super) service: Arc<dyn PeerService>,
     pub(super) target: DialTarget,
+    /// Set if the target is reached through hubs.
+    pub(super) tunnels: Option<Arc<Tunnels>>,
     pub(super) peer: Arc<PeerConnection>,
 }
 
@@ -99,9 +103,15 @@ impl Dialer {
             }
             let boot = self.boot_ids.get(self.node());
             let restarted = || self.boot_ids.wait_for_restart(self.node(), boot);
+            let route = self
+                .tunnels
+                .as_ref()
+                .and_then(|tunnels| tunnels.route(self.node()));
+            let rerouted = || self.wait_for_route(|current| current != route);
             let connected = tokio::select! {
                 biased;
-                connected = self.network.dial(&self.target) => connected,
+                connected = self.dial(route.as_ref()) => connected,
+                () = rerouted() => continue,
                 _ = join(restarted(), sleep(grace_period)) => continue,
             };
             let is_paused_by_peer = match self.handshake(connected).await {
@@ -109,7 +119,9 @@ impl Dialer {
                     tracing::info!(%local, peer = %region, %node, "link to peer is up");
                     logged = None;
                     let since = self.clock.tick();
-                    let is_paused = self.run_session(connection, control, &remote, boot).await;
+                    let is_paused = self
+                        .run_session(connection, control, &remote, boot, route.as_ref())
+                        .await;
                     // Keep backing off if connections repeatedly fail right after the handshake.
                     if self.clock.tick().millis_since(since) >= BACKOFF_RESET_MS {
                         failures = 0;
@@ -132,14 +144,32 @@ impl Dialer {
                 true => REMOTE_PAUSE_RETRY_INTERVAL,
                 false => backoff(failures, max_ms, self.entropy.next_u64()),
             };
-            let _ = timeout(pause, restarted()).await;
-            failures = failures.saturating_add(1);
+            failures = tokio::select! {
+                biased;
+                () = rerouted() => 0,
+                _ = timeout(pause, restarted()) => failures.saturating_add(1),
+            };
+        }
+    }
+
+    async fn dial(&self, route: Option<&Route>) -> Result<Arc<dyn Connection>, ConnectionError> {
+        match &self.tunnels {
+            Some(tunnels) => Box::pin(tunnels.dial(self.node(), route)).await,
+            None => Ok(self.network.dial(&self.target).await?),
+        }
+    }
+
+    /// Waits until the route to the target satisfies `condition`. Never completes for a neighbor.
+    async fn wait_for_route(&self, condition: impl Fn(Option<Route>) -> bool) {
+        match &self.tunnels {
+            Some(tunnels) => tunnels.wait_until(|| condition(tunnels.route(self.node()))).await,
+            None => std::future::pending().await,
         }
     }
 
     async fn handshake(
         &self,
-        connected: Result<Arc<dyn Connection>, LinkError>,
+        connected: Result<Arc<dyn Connection>, ConnectionError>,
     ) -> Result<(Arc<dyn Connection>, Stream, Introduction), ConnectionError> {
         let connection = connected?;
         match self.handshaker.initiate(connection.as_ref()).await {
@@ -161,7 +191,10 @@ impl Dialer {
         control: Stream,
         remote: &Introduction,
         mut boot: Option<u64>,
+        route: Option<&Route>,
     ) -> bool {
+        // Without an alternative, keep the tunnel, because its hubs may only be slow.
+        let rerouted = self.wait_for_route(|current| current.is_some() && current.as_ref() != route);
         let peer_restarted = async {
             loop {
                 boot = self.boot_ids.wait_for_restart(self.node(), boot).await;
@@ -190,6 +223,7 @@ impl Dialer {
             biased;
             error = connection.closed() => Err(error.into()),
             () = peer_restarted => Err(ConnectionError::Restarted),
+            () = rerouted => Err(ConnectionError::Rerouted),
             result = self.service.run_outbound(remote, &connection, control) => result,
             result = self.peer.run(&connection) => result,
             never = pushing_lists => Ok(never),

@@ -55,6 +55,13 @@ pub(crate) enum ConnectionError {
     /// The peer restarted, and its new process dialed this node.
     #[error("the node restarted")]
     Restarted,
+    #[error("no hub has a route to {0}: check that node, the hubs of both regions and their links")]
+    NoRoute(NodeId),
+    #[error("the route through the hubs has changed")]
+    Rerouted,
+    /// A node rejected a tunnel.
+    #[error("{0}")]
+    Tunnel(String),
     #[error("the region list has changed")]
     RegionsChanged,
     #[error("the node is shutting down")]
@@ -73,7 +80,13 @@ impl ConnectionError {
             | Self::Ended(_)
             | Self::TimedOut(_)
             | Self::Link(LinkError::FrameTooLarge { .. }) => CloseCode::ProtocolViolation,
-            Self::Link(_) | Self::Remote(_) | Self::Restarted | Self::Stopping => CloseCode::Done,
+            Self::Link(_)
+            | Self::Remote(_)
+            | Self::NoRoute(_)
+            | Self::Rerouted
+            | Self::Tunnel(_)
+            | Self::Restarted
+            | Self::Stopping => CloseCode::Done,
         }
     }
 
@@ -82,7 +95,7 @@ impl ConnectionError {
     pub(crate) fn is_local_close(&self) -> bool {
         matches!(
             self,
-            Self::Paused(_) | Self::Stopping | Self::Link(LinkError::ClosedLocally { .. })
+            Self::Paused(_) | Self::Stopping | Self::Rerouted | Self::Link(LinkError::ClosedLocally { .. })
         )
     }
 

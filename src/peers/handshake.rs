@@ -57,19 +57,27 @@ impl Handshaker {
         }
     }
 
-    /// Receives and validates the hello on an inbound connection. Returns the control stream and
-    /// the peer's introduction. The caller must send the welcome.
-    pub(super) async fn accept(
-        &self,
+    /// Receives the first message on an inbound connection, and returns it with its stream.
+    pub(super) async fn first_message(
         connection: &dyn Connection,
-    ) -> Result<(Stream, Introduction), ConnectionError> {
+    ) -> Result<(Stream, Message), ConnectionError> {
         let hello = async {
             let mut control = connection.accept_stream().await?;
             let message = next(control.receiver.as_mut(), "a hello").await?;
             Ok::<_, ConnectionError>((control, message))
         };
         let hello = timeout(HANDSHAKE_TIMEOUT, hello).await;
-        let (mut control, remote) = match hello.map_err(|_| ConnectionError::TimedOut("hello"))?? {
+        hello.map_err(|_| ConnectionError::TimedOut("hello"))?
+    }
+
+    /// Validates the hello on an inbound connection. Returns the control stream and the peer's
+    /// introduction. The caller must send the welcome.
+    pub(super) async fn accept(
+        &self,
+        connection: &dyn Connection,
+        first: (Stream, Message),
+    ) -> Result<(Stream, Introduction), ConnectionError> {
+        let (mut control, remote) = match first {
             (control, Message::Hello(remote)) => (control, remote),
             (_, other) => return Err(unexpected(&other, "a hello")),
         };
@@ -130,7 +138,8 @@ impl Handshaker {
             return Err(HandshakeError::Membership(format!(
                 "{node} has the region list at {remote}, which conflicts with {list} on {}: a new \
                  cluster needs the same regions in every regions.toml, and a new region must start \
-                 with empty data directories",
+                 with empty data directories; after `atoll region promote --force`, see \
+                 docs/guides/secondaries.md",
                 self.local.node
             )));
         }

@@ -11,6 +11,8 @@
 //! - `query::send_request`: a query with a potentially large response, on a dedicated stream.
 //! - `fetch_rows`, `serve_rows`: partition digests and rows, for anti-entropy and resync.
 //! - `region_lists`: the region list, which every connection keeps up to date.
+//! - `tunnel`: connections that pass through hubs.
+//! - `placements`: connections between the engines of a placement.
 //! - `streams::open`: a stream for anything else, such as commits.
 //!
 //! Connections within a region start first, because the region bootstraps over them. Cross-region
@@ -24,6 +26,7 @@ pub(crate) mod fencing;
 pub(crate) mod fetch_rows;
 mod handshake;
 mod local_peers;
+pub(crate) mod placements;
 pub(crate) mod query;
 pub(crate) mod region_lists;
 pub mod request_handler;
@@ -32,6 +35,7 @@ mod serve;
 pub(crate) mod serve_rows;
 pub(crate) mod service;
 pub(crate) mod streams;
+mod tunnel;
 
 #[cfg(test)]
 pub(crate) mod kit_test;
@@ -44,11 +48,14 @@ use parking_lot::Mutex;
 
 use crate::peers::connection::PeerConnection;
 use crate::peers::dial::Dialer;
+use crate::peers::placements::{PlacementListeners, PlacementNetworks};
 use crate::peers::serve::Listener;
+use crate::peers::tunnel::Tunnels;
 use crate::ports::clock::Clock;
 use crate::ports::entropy::Entropy;
 use crate::ports::link::{DialTarget, Network};
 use crate::supervision::{Spec, Supervisor};
+use crate::topology::peer_node::PeerNode;
 
 pub(crate) use error::{CallError, HANDSHAKE_TIMEOUT};
 pub(crate) use handshake::Handshaker;
@@ -73,7 +80,9 @@ impl Dialers {
     ) -> PeerConnections {
         let dial = |target: &DialTarget| {
             let peer = Arc::new(PeerConnection::new(target.node));
+            let tunnels = self.listener.tunnels.clone();
             let dialer = Arc::new(Dialer {
+                tunnels: tunnels.filter(|tunnels| tunnels.is_needed(PeerNode::from(target))),
                 handshaker: Arc::clone(&self.listener.handshaker),
                 clock: Arc::clone(&self.clock),
                 entropy: Arc::clone(&self.entropy),
@@ -110,10 +119,19 @@ impl Peers {
         service: Arc<dyn PeerService>,
         supervisor: Supervisor,
     ) -> Self {
+        let (region, node) = (handshaker.local.region, handshaker.local.node);
+        let tunnels = handshaker.regions.as_ref().map(|table| Tunnels {
+            local: PeerNode { region, node },
+            peers: Arc::clone(&table.peers),
+            network: Arc::clone(&network),
+            clock: Arc::clone(&clock),
+        });
         let listener = Arc::new(Listener {
+            tunnels: tunnels.map(Arc::new),
             handshaker: Arc::new(handshaker),
             network,
             boot_ids: Arc::default(),
+            placements: Arc::default(),
             local_service: service,
             remote_service: OnceLock::new(),
             rejections: Mutex::default(),
@@ -145,6 +163,18 @@ impl Peers {
     /// Returns the connections to the other nodes in the local region.
     pub(crate) fn local_peers(&self) -> PeerConnections {
         self.local_peers.clone()
+    }
+
+    pub(crate) fn placement_listeners(&self) -> Arc<PlacementListeners> {
+        Arc::clone(&self.dialers.listener.placements)
+    }
+
+    /// Returns the factory for the networks of placement engines. `None` only in tests.
+    pub(crate) fn placement_networks(&self) -> Option<PlacementNetworks> {
+        Some(PlacementNetworks {
+            tunnels: self.dialers.listener.tunnels.clone()?,
+            listeners: self.placement_listeners(),
+        })
     }
 
     /// Starts accepting inbound connections. Idempotent.

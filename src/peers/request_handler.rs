@@ -7,8 +7,11 @@ use bytes::Bytes;
 
 use crate::peers::error::HandlerError;
 use crate::ports::error_chain;
+use crate::ports::link::Stream;
 use crate::topology::peer_node::PeerNode;
 use crate::wire::codec::DecodeError;
+use crate::wire::relay::RelayOutcome;
+use crate::wire::requests::encode_response;
 
 /// Handles requests from nodes of any region in the same way as client requests.
 #[async_trait]
@@ -16,6 +19,9 @@ pub trait PeerRequestHandler: Send + Sync + 'static {
     /// Executes an encoded request within its timeout and returns the encoded response. Dropping
     /// the future does not undo its writes.
     async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError>;
+
+    /// Serves the stream of an HTTP request from a region outside the request's placement.
+    async fn serve_proxied(&self, from: PeerNode, sealed: &[u8], stream: Stream);
 }
 
 /// Holds the node's [`PeerRequestHandler`] once the node is serving. The reference is weak because
@@ -27,6 +33,19 @@ impl RequestHandlerSlot {
     /// Installs the handler. Only the first call has an effect.
     pub(crate) fn set(&self, handler: Weak<dyn PeerRequestHandler>) {
         let _ = self.0.set(handler);
+    }
+
+    /// Passes a proxied request to the handler, or rejects the request if there is no handler.
+    pub(crate) async fn serve_proxied(&self, from: PeerNode, sealed: &[u8], mut stream: Stream) {
+        match self.0.get().and_then(Weak::upgrade) {
+            Some(handler) => handler.serve_proxied(from, sealed, stream).await,
+            None => drop(
+                stream
+                    .sender
+                    .send(encode_response(&RelayOutcome::NotServing))
+                    .await,
+            ),
+        }
     }
 
     /// Passes an encoded request to the handler. Used for requests on both multiplexed and

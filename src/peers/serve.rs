@@ -13,7 +13,9 @@ use crate::model::limits;
 use crate::peers::boot_ids::BootIds;
 use crate::peers::error::ConnectionError;
 use crate::peers::handshake::Handshaker;
+use crate::peers::placements::PlacementListeners;
 use crate::peers::responses::Responder;
+use crate::peers::tunnel::Tunnels;
 use crate::peers::{PeerService, region_lists};
 use crate::ports::error_chain;
 use crate::ports::link::{CloseCode, Connection, LinkError, Network, Stream};
@@ -26,6 +28,9 @@ use crate::wire::messages::{Introduction, Message};
 pub(super) struct Listener {
     pub(super) handshaker: Arc<Handshaker>,
     pub(super) network: Arc<dyn Network>,
+    /// `None` only in tests of one region.
+    pub(super) tunnels: Option<Arc<Tunnels>>,
+    pub(super) placements: Arc<PlacementListeners>,
     pub(super) boot_ids: Arc<BootIds>,
     pub(super) local_service: Arc<dyn PeerService>,
     /// Serves remote regions. Set once this node has loaded its partitions.
@@ -45,10 +50,8 @@ impl Listener {
     }
 
     /// Serves one connection until it closes.
-    async fn serve(self: Arc<Self>, connection: Arc<dyn Connection>) {
-        let peer = PeerNode::from(connection.peer());
-        let PeerNode { region, node } = peer;
-        let service = match region == self.handshaker.local.region {
+    async fn serve(self: Arc<Self>, mut connection: Arc<dyn Connection>) {
+        let service = match connection.peer().region == self.handshaker.local.region {
             true => Some(&self.local_service),
             false => self.remote_service.get(),
         };
@@ -56,7 +59,28 @@ impl Listener {
             let reason = "this node is waiting for its region to bootstrap; try again";
             return connection.close(CloseCode::Done, reason);
         };
-        let Err(error) = self.serve_with(service, &peer, &connection).await;
+        let first = match (
+            Handshaker::first_message(connection.as_ref()).await,
+            &self.tunnels,
+        ) {
+            (Ok((stream, Message::OpenTunnel(path))), Some(tunnels)) => {
+                let Some(tunnel) = Box::pin(tunnels.accept(connection, stream, &path)).await else {
+                    return;
+                };
+                connection = tunnel;
+                Handshaker::first_message(connection.as_ref()).await
+            }
+            (first, _) => first,
+        };
+        let peer = PeerNode::from(connection.peer());
+        let PeerNode { region, node } = peer;
+        let Err(error) = match first {
+            Ok((stream, Message::Placement(id))) => {
+                return self.placements.accept(id, connection, stream).await;
+            }
+            Ok(first) => self.serve_with(service, &peer, &connection, first).await,
+            Err(error) => Err(error),
+        };
         let error = error.with_close_reason(connection.as_ref()).await;
         let failure_text = error_chain(&error);
         connection.close(error.close_code(), &failure_text);
@@ -77,8 +101,9 @@ impl Listener {
         service: &Arc<dyn PeerService>,
         peer: &PeerNode,
         connection: &Arc<dyn Connection>,
+        first: (Stream, Message),
     ) -> Result<Infallible, ConnectionError> {
-        let hello = self.handshaker.accept(connection.as_ref()).await;
+        let hello = self.handshaker.accept(connection.as_ref(), first).await;
         let (mut control, remote) = hello?;
         if service.is_paused(peer) {
             return Err(ConnectionError::Paused(self.handshaker.local.region));
@@ -105,7 +130,7 @@ impl Listener {
                 biased;
                 result = &mut control => return result,
                 stream = connection.accept_stream() => {
-                    let regions = self.handshaker.regions.clone();
+                    let regions = self.handshaker.regions.clone().map(|table| (table, Arc::clone(&self.placements)));
                     streams.spawn(serve_stream(responder.clone(), regions, Arc::clone(&remote), stream?));
                 }
                 Some(result) = streams.join_next() => match result {
@@ -136,7 +161,7 @@ impl Listener {
 /// Dispatches a stream based on its first message.
 async fn serve_stream(
     responder: Responder,
-    regions: Option<Arc<RegionTable>>,
+    regions: Option<(Arc<RegionTable>, Arc<PlacementListeners>)>,
     remote: Arc<Introduction>,
     mut stream: Stream,
 ) -> Result<(), ConnectionError> {
@@ -149,9 +174,13 @@ async fn serve_stream(
     };
     match (Message::decode(&frame)?, regions) {
         (Message::Requests(first), _) => responder.serve(first, stream).await,
-        (Message::Regions(list), Some(table)) => {
+        (Message::Regions(list), Some((table, _))) => {
             let (region, node) = (remote.region, remote.node);
             region_lists::respond(&table, PeerNode { region, node }, &list, stream).await;
+            Ok(())
+        }
+        (Message::Placement(id), Some((_, placements))) => {
+            placements.respond(id, stream).await;
             Ok(())
         }
         (first, _) => responder.service.serve(&remote, first, stream).await,

@@ -3,6 +3,7 @@
 //! Each port has one conformance suite that all its implementations pass. This module performs no
 //! I/O.
 
+pub(crate) mod back_reference;
 pub mod blocking;
 pub mod chunks;
 pub mod clock;

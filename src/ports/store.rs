@@ -128,6 +128,13 @@ pub enum StoreError {
         /// Engine error message, including the file name.
         detail: String,
     },
+    /// The data is encrypted, and the data key is missing or wrong. The data is intact.
+    #[error("the data in {path} is encrypted, but {detail}")]
+    WrongKey {
+        /// Data directory.
+        path: PathBuf,
+        detail: &'static str,
+    },
     /// A write failed partway. Its outcome is unknown until the store is reopened, which increments
     /// [`Store::generation`]. Call [`Store::recover`] until it succeeds, then reload any state that
     /// depends on the write.

@@ -7,7 +7,7 @@ use crate::health::monitor::HealthMonitor;
 use crate::model::consensus::{GroupId, MemberId, NodeRole};
 use crate::model::hlc::{Hlc, HybridClock};
 use crate::model::ids::NodeId;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::raft::Term;
 use crate::ports::store::{Committer, Durability, Family, WriteSet};
 use crate::region::consensus::Consensus;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::model::consensus::lost_quorum::{RecoverError, RecoveryPlan, RegionSurvey};
 use crate::model::consensus::{Members, REGION_GROUP};
 use crate::model::ids::{Incarnation, NodeId};
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::entropy::Entropy;
 use crate::ports::error_chain;
@@ -23,8 +23,10 @@ use crate::region::consensus::Consensus;
 use crate::region::rebuilding::Rebuilder;
 use crate::region::recovery::Surveyor;
 use crate::region::running::RunningGroups;
+use crate::storage::Database;
 use crate::topology::fenced_nodes::FencedNodes;
 use crate::topology::group_table::GroupTable;
+use crate::topology::local_replica::LocalReplica;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::group::{GroupRequest, GroupResponse, RecoveryStep};
 
@@ -42,6 +44,8 @@ pub struct QuorumRecovery {
     pub(super) rebuilder: Arc<Rebuilder>,
     pub(super) groups: Arc<GroupTable>,
     pub(super) fenced: Arc<FencedNodes>,
+    pub(super) local_replica: Arc<LocalReplica>,
+    pub(super) database: Database,
     pub(super) peers: Arc<PeerRegions>,
     pub(super) clock: Arc<ClusterClock>,
     pub(super) entropy: Arc<dyn Entropy>,
@@ -152,7 +156,12 @@ impl QuorumRecovery {
             match step {
                 RecoveryStep::Fence(lost) => {
                     let stored = self.fenced.add(self.consensus.region, &lost).await;
-                    stored.map_err(|error| error_chain(&error))
+                    stored.map_err(|error| error_chain(&error))?;
+                    // Any survivor can lead a rebuilt group, and must not spend the lost rights.
+                    let replica = Arc::clone(&self.local_replica);
+                    let declared = self.database.run(move |store| replica.declare_loss(store)).await;
+                    let declared = declared.map_err(|error| error_chain(&error))?;
+                    declared.map_err(|error| error_chain(&error))
                 }
                 RecoveryStep::AssignRoles(roles) => self.assign_roles_as_leader(roles).await,
                 RecoveryStep::Rebuild(group, rebuild) => self.rebuilder.rebuild(group, rebuild).await,

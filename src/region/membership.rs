@@ -1,6 +1,6 @@
 //! Lists, adds, drains and removes the nodes of the region, and detects this node's removal.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::model::consensus::{
 };
 use crate::model::ids::NodeId;
 use crate::model::mutation::{self, Mutation};
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::peers::CallError;
 use crate::ports::store::{Durability, Family, WriteSet};
 use crate::raft::ChangeError;
@@ -38,6 +38,9 @@ const CHANGE_DEADLINE: Duration = Duration::from_secs(25);
 
 /// Delay before retrying with the next leader.
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A removal from a placement engine. The global engine has already checked the replica count.
+const REMOVE: NodeChange = NodeChange::Remove { fewer_replicas: true };
 
 /// Manages the region's membership, which the region group stores.
 pub struct Membership {
@@ -112,6 +115,7 @@ impl Membership {
             partitions: self.consensus.partitions.get(),
             settled: count(&|group| !is_split_pending && plan.is_satisfied_by(group)),
             nodes,
+            unsettled_placements: Vec::new(),
             groups: groups.iter().map(|members| self.group_view(members)).collect(),
         }
     }
@@ -214,13 +218,17 @@ impl Membership {
     /// that is removed while offline is never notified. The members it last knew of may also have
     /// left, so every configured node is tried, starting with the last known leader.
     pub(super) async fn check_membership(&self) {
+        if let Some(members) = self.confirmed_members().await {
+            self.update_removal_status(&members);
+        }
+    }
+
+    /// Returns the region's members, or `None` if no node can confirm that its view is current.
+    async fn confirmed_members(&self) -> Option<Members> {
         let leader = self.groups.leader(SYSTEM_PARTITION);
         if leader == Some(self.consensus.local_id.node) {
-            if self.groups.leads_group_by_lease(SYSTEM_PARTITION) {
-                let members = self.consensus.lock().plan.members().clone();
-                self.update_removal_status(&members);
-            }
-            return;
+            let has_lease = self.groups.leads_group_by_lease(SYSTEM_PARTITION);
+            return has_lease.then(|| self.consensus.lock().plan.members().clone());
         }
         let others = self.consensus.configured.keys().copied();
         let others = others.filter(|node| *node != self.consensus.local_id.node && Some(*node) != leader);
@@ -229,10 +237,51 @@ impl Membership {
                 .client
                 .call_node(node, &GroupRequest::Members, MEMBERS_TIMEOUT);
             if let Ok(GroupResponse::Members(members)) = call.await {
-                self.update_removal_status(&members);
-                return;
+                return Some(members);
             }
         }
+        None
+    }
+
+    /// On the leader of a placement engine, moves the engine's members one step closer to the
+    /// members of the global engine.
+    ///
+    /// # Errors
+    /// Returns the last rejection. A rejected change does not block changes to other nodes.
+    pub(crate) async fn follow(&self, global: &Self) -> Result<(), ChangeNodeError> {
+        if !self.groups.leads_group_by_lease(SYSTEM_PARTITION) {
+            return Ok(());
+        }
+        let members = self.consensus.lock().plan.members().clone();
+        let mut changes = changes_toward(&members, global.consensus.lock().plan.members());
+        // The local view can be outdated, and is no longer updated on a removed node.
+        if !changes.is_empty() || global.groups.expelled().is_some() {
+            let confirmed = global.confirmed_members().await;
+            changes = confirmed
+                .map(|wanted| changes_toward(&members, &wanted))
+                .unwrap_or_default();
+        }
+        // A node that has lost the engine's directory must leave before it can be added again.
+        for (member, role) in &members {
+            if self
+                .nodes
+                .incarnation(&member.node)
+                .is_some_and(|running| running > member.incarnation)
+            {
+                changes.retain(|(node, _)| *node != member.node);
+                changes.extend((*role != NodeRole::Leaving).then_some((member.node, REMOVE)));
+            }
+        }
+        let mut result = Ok(());
+        for (node, change) in changes {
+            let changed = tokio::time::timeout(CHANGE_TIMEOUT, self.change_node_as_leader(node, change));
+            match changed.await {
+                Ok(Some(Err(error))) => result = Err(error),
+                // The next change must be validated against the new membership.
+                _ => break,
+            }
+        }
+        result
     }
 
     /// Stops serving requests if this node was declared lost. Such a node has no connections over
@@ -413,4 +462,23 @@ impl Membership {
         }
         Ok(())
     }
+}
+
+/// Returns the changes that give `members` the roles in `wanted`, with removals last. Nodes are
+/// matched by name, because their incarnations differ between engines.
+fn changes_toward(members: &Members, wanted: &Members) -> Vec<(NodeId, NodeChange)> {
+    let staying = |members: &Members| -> BTreeMap<NodeId, NodeRole> {
+        let roles = members.iter().map(|(member, role)| (member.node, *role));
+        roles.filter(|(_, role)| *role != NodeRole::Leaving).collect()
+    };
+    let (mut current, mut changes) = (staying(members), Vec::new());
+    for (node, role) in staying(wanted) {
+        match current.remove(&node) {
+            Some(found) if found == role => {}
+            Some(NodeRole::Active) => changes.push((node, NodeChange::Drain)),
+            _ => changes.push((node, NodeChange::Add)),
+        }
+    }
+    changes.extend(current.into_keys().map(|node| (node, REMOVE)));
+    changes
 }

@@ -2,6 +2,7 @@
 
 use crate::model::consensus::GroupId;
 use crate::model::ids::{Incarnation, NodeId, RegionId};
+use crate::model::placement::{Placement, PlacementName};
 
 /// The membership state of a node in its region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +61,38 @@ pub struct NodesView {
     pub nodes: Vec<RegionNodeView>,
     /// Raft groups in ascending order.
     pub groups: Vec<RegionGroupView>,
+    /// Placements that have unsettled partitions.
+    pub unsettled_placements: Vec<PlacementName>,
+}
+
+impl NodesView {
+    /// Adds the partitions of a placement. They count as settled only if its engine is running and
+    /// has the region's members. A removed node is `Leaving` until it has left the engine too.
+    pub fn include(&mut self, placement: &Placement, engine: Option<&Self>) {
+        let partitions = placement.partitions.get();
+        let is_current = |engine: &&Self| engine.states().eq(self.states());
+        let settled = engine.filter(is_current).map_or(0, |engine| engine.settled);
+        self.partitions = self.partitions.saturating_add(partitions);
+        self.settled = self.settled.saturating_add(settled);
+        if settled < partitions {
+            self.unsettled_placements.push(placement.id.name);
+        }
+        for placed in engine.iter().flat_map(|engine| &engine.nodes) {
+            let Some(node) = self.nodes.iter_mut().find(|node| node.node == placed.node) else {
+                continue;
+            };
+            if node.state == NodeState::NotAdded && placed.state != NodeState::NotAdded {
+                node.state = NodeState::Leaving;
+            }
+            node.replicas = node.replicas.saturating_add(placed.replicas);
+            node.votes = node.votes.saturating_add(placed.votes);
+            node.leads = node.leads.saturating_add(placed.leads);
+        }
+    }
+
+    fn states(&self) -> impl Iterator<Item = (NodeId, NodeState)> {
+        self.nodes.iter().map(|node| (node.node, node.state))
+    }
 }
 
 /// The members of one Raft group.

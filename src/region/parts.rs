@@ -58,6 +58,7 @@ use crate::telemetry::violations::Violations;
 use crate::topology::fenced_nodes::FencedNodes;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
+use crate::topology::local_replica::LocalReplica;
 use crate::topology::node_table::NodeTable;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::pauses::PauseTable;
@@ -68,6 +69,7 @@ use crate::topology::salvage::SalvageRequests;
 pub(crate) struct RaftParts {
     pub(crate) identity: NodeIdentity,
     pub(crate) local: Arc<LocalMembership>,
+    pub(crate) local_replica: Arc<LocalReplica>,
     /// Target number of voters per group.
     pub(crate) factor: ReplicationFactor,
     /// Configured nodes in the region and their zones.
@@ -290,6 +292,8 @@ impl RaftParts {
             is_initial_member: !self.local.initial_members.is_empty(),
         });
         let recovery = Arc::new(QuorumRecovery {
+            local_replica: Arc::clone(&self.local_replica),
+            database: self.database.clone(),
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
             client: Arc::clone(&client),

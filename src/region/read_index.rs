@@ -7,7 +7,7 @@ use crate::model::consensus::GroupId;
 use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::raft::RaftIndex;
 use crate::raft::GroupRpcError;
 use crate::region::client::NodeClient;

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
 use crate::model::ids::RegionId;
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::region::client::NodeClient;
 use crate::region::dropping::ReplicaDropper;
 use crate::region::log_upkeep::LogPurger;

@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use crate::model::coverage::CoverageReport;
+use crate::model::hubs::routes::Announcement;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::raft::Term;
@@ -28,6 +29,7 @@ use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_region::PeerRegion;
 use crate::topology::peer_regions::PeerRegions;
+use crate::topology::routing::NodeReport;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Heartbeat, Message, Ping};
 
@@ -47,6 +49,8 @@ struct ReportedState {
     /// Time at which the connection was established.
     connected_at: Tick,
     losses: LossDetector,
+    /// The last heartbeat, if this node is a hub and the peer is a neighbor.
+    relayed: Option<Arc<NodeReport>>,
 }
 
 /// Processes the control streams of inbound connections.
@@ -70,6 +74,7 @@ impl HeartbeatReceiver {
     ) -> Result<Infallible, ConnectionError> {
         // A ping from an earlier connection may date from a previous boot.
         peer.link.set_last_ping(None);
+        peer.link.neighbor.announcement.set(None);
         let applied = Message::Acknowledge(self.partitions.vectors());
         control.sender.send(applied.encode()).await?;
         let mut reported = ReportedState {
@@ -83,10 +88,50 @@ impl HeartbeatReceiver {
                     received.decompress(&mut heartbeat.vectors);
                     self.on_heartbeat(peer, heartbeat, &mut reported)?;
                 }
-                Message::Digests { sums } => self.compare_digests(peer, &sums, &reported)?,
+                Message::Digests { sums } => {
+                    self.compare_digests(peer, &sums, &reported)?;
+                    if let Some(mut report) = reported.relayed.take() {
+                        Arc::make_mut(&mut report).sums = Some(sums);
+                        peer.link.neighbor.report.set(Some(report));
+                    }
+                }
+                Message::Routes(announcement) => self.on_routes(peer, announcement),
                 other => return Err(unexpected(&other, "a heartbeat")),
             }
         }
+    }
+
+    fn is_neighbor(&self, peer: &Peer) -> bool {
+        let layout = &self.peers.routing.layout;
+        layout.are_neighbors(self.identity.region, peer.region.region())
+    }
+
+    fn on_routes(&self, peer: &Peer, announcement: Announcement) {
+        // The two nodes can disagree while a new topology is being rolled out.
+        if !self.is_neighbor(peer) {
+            return;
+        }
+        peer.link.neighbor.announcement.set(Some(Arc::new(announcement)));
+        if let Some(shipper) = self.shippers.get(&peer.link.peer()) {
+            shipper.send(ShipperMessage::RoutesChanged);
+        }
+    }
+
+    /// On a hub, publishes a neighbor's heartbeat for the tunnels that the neighbor has opened.
+    fn relay(&self, peer: &Peer, heartbeat: &Heartbeat, reported: &mut ReportedState) {
+        if !self.peers.routing.layout.is_hub(self.identity.region) || !self.is_neighbor(peer) {
+            return;
+        }
+        reported.relayed = Some(Arc::new(NodeReport {
+            heartbeat: Heartbeat {
+                leads: reported.leads.as_deref().cloned(),
+                ..heartbeat.clone()
+            },
+            received_at: self.clock.tick(),
+            vectors: reported.vectors.clone(),
+            sums: None,
+        }));
+        peer.link.neighbor.report.set(reported.relayed.clone());
     }
 
     /// Handles a heartbeat from a node in another region.
@@ -140,6 +185,7 @@ impl HeartbeatReceiver {
             peer.region.on_leader_vectors(led);
         }
         peer.link.set_last_ping(Some(heartbeat.ping));
+        self.relay(peer, &heartbeat, reported);
         self.record_closed_timestamp(&peer.region, &leads, heartbeat, reported);
         self.catch_up_through(&peer.region, reported);
         Ok(())

@@ -7,8 +7,10 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use crate::model::change::EncodedCommit;
+use crate::model::hubs::HubLayout;
 use crate::model::ids::RegionId;
 use crate::model::limits;
+use crate::model::replication::vector_stream::VectorStream;
 use crate::partition::{Origin, PartitionHandle, PartitionMessage, Receipts};
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::unexpected;
@@ -28,6 +30,7 @@ use crate::wire::messages::{Batch, Message, RewindReason};
 /// Serves the lanes of inbound connections.
 pub(crate) struct CommitReceiver {
     pub(crate) region: RegionId,
+    pub(crate) hubs: HubLayout,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) partitions: Arc<PartitionTable>,
@@ -47,6 +50,7 @@ impl CommitReceiver {
             mut receiver,
         } = stream;
         let queue = Arc::new(Semaphore::new(limits::REMOTE_COMMITS_QUEUED_MAX));
+        let vectors = VectorStream::new(!self.hubs.is_mesh());
         let receive = async {
             while let Some(frame) = receiver.receive().await? {
                 match Message::decode(&frame)? {
@@ -60,7 +64,7 @@ impl CommitReceiver {
         tokio::select! {
             biased;
             received = receive => received,
-            sent = receipts.run(sender.as_mut()) => sent.map_err(ConnectionError::from),
+            sent = receipts.run(sender.as_mut(), vectors) => sent.map_err(ConnectionError::from),
         }
     }
 
@@ -121,12 +125,14 @@ impl CommitReceiver {
         Ok(())
     }
 
-    /// Truncates `commits` at the first commit that did not originate in the peer's region, and
-    /// returns a description of the violation. A lane carries only the sending region's changes.
-    /// Changes from other regions must be [fetched](crate::partition::fetch).
+    /// Truncates `commits` at the first commit that the peer may not ship, and returns a
+    /// description of the violation. Only hubs ship the changes of third regions. From other peers,
+    /// such changes must be [fetched](crate::partition::fetch).
     fn check_origins(&self, peer: PeerNode, commits: &mut Vec<EncodedCommit>) -> Option<String> {
         let mut origins = commits.iter().map(|sent| sent.commit.origin);
-        let first = origins.position(|origin| origin.region != peer.region)?;
+        let may_ship =
+            |origin| origin == peer.region || (self.hubs.is_hub(peer.region) && origin != self.region);
+        let first = origins.position(|origin| !may_ship(origin.region))?;
         let (region, origin) = (peer.region, commits[first].commit.origin);
         commits.truncate(first);
         let detail = format!("{region} sent unsolicited changes from {origin}");

@@ -200,6 +200,7 @@ impl TestNode {
             Arc::clone(&cluster_clock),
         );
         let parts = HandleParts {
+            parent: None,
             identity,
             started_at: Tick::default(),
             is_replica_id_confirmed: true,

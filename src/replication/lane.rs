@@ -59,8 +59,11 @@ impl LaneReceipts {
     }
 
     /// Sends queued acknowledgments and retransmission requests until the stream fails.
-    pub(super) async fn run(&self, sender: &mut dyn FrameSender) -> Result<(), LinkError> {
-        let mut sent = VectorStream::default();
+    pub(super) async fn run(
+        &self,
+        sender: &mut dyn FrameSender,
+        mut sent: VectorStream,
+    ) -> Result<(), LinkError> {
         loop {
             self.changed.notified().await;
             let pending = std::mem::take(&mut *self.pending.lock());

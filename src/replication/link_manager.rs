@@ -1,13 +1,19 @@
 //! Starts and stops the shippers and dialers of remote regions as the region list changes.
+//! In a cluster with hubs, also keeps the routes up to date.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Mutex;
 
 use crate::peers::{Dialers, PeerService};
-use crate::replication::shipper::{self, ShipperShared, Shippers};
+use crate::ports::clock::Clock as _;
+use crate::replication::shipper::{self, ShipperMessage, ShipperShared, Shippers};
 use crate::supervision::{Activity, Failure, Spec, StartFailure, Supervisor};
 use crate::topology::peer_region::PeerRegion;
+
+/// Interval between route selections, which is short compared with the failure detection time.
+const ROUTING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The activities for one remote region. Dropping this value cancels them.
 pub(crate) struct RegionActivities {
@@ -41,7 +47,26 @@ impl LinkManager {
         loop {
             let epoch = peers.list().epoch();
             self.reconcile().await?;
-            peers.wait_for_epoch_after(epoch).await;
+            tokio::select! {
+                biased;
+                () = peers.wait_for_epoch_after(epoch) => {}
+                () = self.maintain_routes(), if !peers.routing.layout.is_mesh() => {}
+            }
+        }
+    }
+
+    async fn maintain_routes(&self) {
+        let (peers, local) = (&self.shared.peers, self.shared.identity.region);
+        loop {
+            if peers
+                .routing
+                .refresh(local, peers, self.shared.clock.tick(), peers.timeout_ms())
+            {
+                for shipper in peers.links().filter_map(|link| self.shippers.get(&link.peer())) {
+                    shipper.send(ShipperMessage::RoutesChanged);
+                }
+            }
+            tokio::time::sleep(ROUTING_INTERVAL).await;
         }
     }
 

@@ -3,6 +3,9 @@
 //! connections (`links`, `inbound`). If no log has the required commits, the partition is resynced
 //! from rows (decision 0027).
 //!
+//! In a cluster with hubs, commits are shipped only between neighbors, and hubs also ship the
+//! commits of other regions (decision 0083).
+//!
 //! [`Link`](crate::topology::link::Link) holds the state for one pair of nodes, and
 //! [`PeerRegion`](crate::topology::peer_region::PeerRegion) the state for a whole region. Decisions
 //! about what to fetch from which region belong in `model/replication`.

@@ -90,6 +90,7 @@ impl QueryServer {
                 let applied = Message::Vectors(leading::applied(&self.groups, &self.partitions, &partitions));
                 let _ = stream.sender.send(applied.encode()).await;
             }
+            Message::Proxy(sealed) => self.peer_handler.serve_proxied(from, &sealed, stream).await,
             Message::StreamRequest(request) => {
                 query::respond(self.peer_handler.execute(from, &request), stream).await;
             }

@@ -99,11 +99,13 @@ impl Surveyor {
     /// version vectors.
     pub(super) async fn collect(&self) -> RegionSurvey {
         let links = self.peers.links();
-        let limit = Duration::from_millis(limits::RESYNC_QUERY_TIMEOUT_MS);
         let mut requests: FuturesUnordered<_> = links
             .filter_map(|link| {
                 let connection = link.outbound()?;
                 let region = link.peer().region;
+                // A route through several hubs can have a round-trip time of seconds.
+                let limit =
+                    Duration::from_millis(limits::RESYNC_QUERY_TIMEOUT_MS).max(3 * connection.round_trip());
                 Some(async move {
                     let result = timeout(limit, fetch_vectors(connection.as_ref(), Vec::new())).await;
                     let report = result.ok()?.ok()?;

@@ -17,7 +17,7 @@ use crate::model::errors::RegionError;
 use crate::model::feed::{Event, Selector};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, PartitionId, RegionId, SinkName};
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::ports::store::Store;
 use crate::sinks::destination::{Destination, SendError};
 use crate::sinks::message::Message;
@@ -212,7 +212,7 @@ impl Sinks {
             .into_iter()
             .find(|current| current.row == event.row)
             .and_then(|current| current.value);
-        Ok(Message::for_change(event))
+        Ok(Message::for_change(event, self.placement))
     }
 
     async fn read<T: Send + 'static>(

@@ -7,6 +7,7 @@ use crate::feeds::json::Change;
 use crate::model::feed::{ChangeId, Event, Value};
 use crate::model::notification::Notification;
 use crate::model::object::NULL_VERSION;
+use crate::model::placement::PlacementId;
 use crate::ports::clock::format_wall_time;
 
 /// One event, rendered for delivery.
@@ -21,10 +22,15 @@ pub(super) struct Message {
 }
 
 impl Message {
-    pub(super) fn for_change(event: Event) -> Option<Self> {
-        let body = serde_json::to_vec(&Change::new(&event, event.row.record.namespace.plain_name())).ok()?;
+    pub(super) fn for_change(event: Event, placement: Option<PlacementId>) -> Option<Self> {
+        let body = serde_json::to_vec(&Change::new(
+            &event,
+            event.row.record.namespace.plain_name(),
+            placement,
+        ))
+        .ok()?;
         Some(Self {
-            id: event.change?.to_string(),
+            id: event.change?.event_id(placement),
             body: body.into(),
             event,
             is_notification: false,
@@ -34,11 +40,13 @@ impl Message {
     /// Renders the notification that has the given index in its commit.
     pub(super) fn for_notification(
         (index, notification, event): (usize, Notification, Event),
+        placement: Option<PlacementId>,
     ) -> Option<Self> {
         let change = event.change?;
-        let body = json!({ "Records": [s3_record(&notification, &event, change)] });
+        let id = change.event_id(placement);
+        let body = json!({ "Records": [s3_record(&notification, &event, change, &id)] });
         Some(Self {
-            id: format!("{change}:{index}"),
+            id: format!("{id}:{index}"),
             body: body.to_string().into(),
             event,
             is_notification: true,
@@ -56,6 +64,7 @@ fn s3_record(
     notification: &Notification,
     Event { row, value, .. }: &Event,
     change: ChangeId,
+    event_id: &str,
 ) -> serde_json::Value {
     let (namespace, cause) = (row.record.namespace.without_generation(), &notification.cause);
     let (bucket, name) = (namespace.unqualified_name(), <&str>::from(notification.event));
@@ -80,7 +89,7 @@ fn s3_record(
         "eventName": name,
         "userIdentity": {"principalId": cause.principal},
         "requestParameters": {"sourceIPAddress": cause.source_ip},
-        "responseElements": {"x-amz-request-id": cause.request_id, "x-amz-id-2": change.to_string()},
+        "responseElements": {"x-amz-request-id": cause.request_id, "x-amz-id-2": event_id},
         "s3": {
             "s3SchemaVersion": "1.0",
             "configurationId": notification.rule_id,

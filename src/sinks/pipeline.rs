@@ -187,8 +187,13 @@ impl<'a> Pipeline<'a> {
             .notifications
             .into_iter()
             .filter(|(_, _, event)| config.accepts(&event.row.record.namespace));
-        let changes = page.events.into_iter().filter_map(Message::for_change);
-        for message in notifications.filter_map(Message::for_notification).chain(changes) {
+        let placement = self.sinks.placement;
+        let notifications = notifications.filter_map(|found| Message::for_notification(found, placement));
+        let changes = page
+            .events
+            .into_iter()
+            .filter_map(|event| Message::for_change(event, placement));
+        for message in notifications.chain(changes) {
             self.queue.push(message.key(), Arc::new(message));
         }
         if page.has_activity {

@@ -16,7 +16,8 @@ use crate::coordinator::iam::IamRecords;
 use crate::coordinator::region_log::RegionLog;
 use crate::model::errors::RegionError;
 use crate::model::ids::{RegionId, SinkName};
-use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::placement::PlacementId;
 use crate::model::region_list::MemberState;
 use crate::objects::Objects;
 use crate::sinks::pipeline::Pipeline;
@@ -29,6 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The configured sinks.
 pub(crate) struct Sinks {
+    pub(crate) placement: Option<PlacementId>,
     pub(crate) configs: Vec<SinkConfig>,
     pub(crate) consumers: Arc<ConsumerCatalog>,
     pub(crate) counters: Arc<NodeCounters>,

@@ -11,10 +11,12 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use crate::backup::backup_test as backup;
+use crate::node::placed_features_test as placed;
+use crate::node::test_cluster::feeds::Replica;
 use crate::node::test_cluster::{TestCluster, check, until, wait_until};
 
 const RULE: &str = "<NotificationConfiguration><QueueConfiguration><Queue>arn:atoll:sqs:::hook</Queue>\
@@ -181,5 +183,58 @@ async fn live_restore_sends_notifications() {
             "us ObjectRemoved:Delete extra.jpg",
         ])
         .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_regions_of_a_placement_deliver_its_events() {
+    let (webhook, table) =
+        Webhook::start("namespaces = ['users']\ndelivery = 'every_region'\nmax_attempts = 1").await;
+    let cluster = placed::start(placed::regions().tables(&table)).await;
+    let (de, us) = (cluster.node("de-1"), cluster.node("us-1"));
+    de.s3("PUT /photos", &[], placed::BUCKET_IN_EU).await.expect(200);
+    de.s3("PUT /photos?notification", &[], RULE).await.expect(200);
+    let mut replica = Replica::default();
+    replica.catch_up(de, "users").await;
+    us.write(
+        "PUT /v1/data/users/consumers/indexer",
+        &json!({"cursor": replica.cursor}).to_string(),
+    )
+    .await;
+
+    *webhook.failure.lock() = Some(("poison", 422));
+    de.write("PUT /v1/data/users/registers/poison", "v").await;
+    de.s3("PUT /photos/cat.jpg", &[], "v").await.expect(200);
+    let in_eu = async |target: &str| us.api(target, placed::IN_EU, "").await.expect(200).json();
+    until(async || in_eu(&format!("GET {DEAD_LETTERS}")).await["dead_letters"][1].is_object()).await;
+    *webhook.failure.lock() = None;
+    until(async || {
+        in_eu(&format!("POST {DEAD_LETTERS}/replay")).await;
+        webhook.accepted.lock().len() >= 4
+    })
+    .await;
+    webhook
+        .expect(&[
+            "de ObjectCreated:Put cat.jpg",
+            "de poison v",
+            "fr ObjectCreated:Put cat.jpg",
+            "fr poison v",
+        ])
+        .await;
+    until(async || {
+        in_eu("GET /v1/cluster/consumers")
+            .await
+            .to_string()
+            .contains("indexer")
+    })
+    .await;
+    // Without the placement, a receiver would mistake events of different engines for duplicates.
+    assert!(
+        replica.catch_up(de, "users").await[0]["id"]
+            .as_str()
+            .unwrap()
+            .starts_with("eu-")
+    );
+    assert!(!us.disk.contains(b"poison") && !us.disk.contains(b"cat.jpg"));
     cluster.stop().await;
 }

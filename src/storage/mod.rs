@@ -9,6 +9,7 @@
 mod chunk_references;
 pub mod chunk_sweeps;
 mod chunks;
+mod cipher;
 mod commit_queue;
 mod committer;
 mod database;
@@ -23,7 +24,9 @@ mod node_chunks;
 pub mod partition;
 pub mod permissions;
 mod rocks;
+mod rocks_codec;
 mod rocks_deletions;
+mod rocks_encryption;
 mod rocks_errors;
 mod rocks_open;
 mod rocks_options;
@@ -43,6 +46,7 @@ mod stopping_store;
 pub use chunks::FileChunks;
 #[cfg(any(test, feature = "testing"))]
 pub use chunks::{ChunkMemory, MemoryChunks};
+pub use cipher::{Cipher, KeyBytes, random_bytes};
 pub use commit_queue::{CommitBatch, CommitQueue};
 #[cfg(any(test, feature = "testing"))]
 pub use committer::NoopCommitObserver;
@@ -58,6 +62,7 @@ pub(crate) use identity::{decode as decode_identity, encode as encode_identity};
 pub use memory::{FailedWrite, MemoryStore};
 pub use node_chunks::{Garbage, NodeChunks};
 pub use rocks::{EngineStats, RocksStore};
+pub use rocks_encryption::is_encrypted;
 pub use rocks_open::OpenReport;
 pub use rocks_options::RocksConfig;
 pub use verify_chunks::{ChunkExamples, VerifiedChunks, verify_chunks};

@@ -260,7 +260,7 @@ async fn manifest_stored_by_failed_write_keeps_its_references() {
         Arc::<MemoryStore>::clone(&fixture.store),
         Arc::<ManualClock>::clone(&fixture.clock),
     );
-    let files = FileChunks::open(data.path(), rows, clock).unwrap();
+    let files = FileChunks::open(data.path(), rows, None, clock).unwrap();
     let committer = Arc::new(FailAfterReferences(Arc::clone(&fixture.store)));
     let rows = Arc::<MemoryStore>::clone(&fixture.store);
     let chunks = NodeChunks::new(Arc::new(files), database(rows, committer));
@@ -351,7 +351,7 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
     let (fixture, data) = (Fixture::new(), tempfile::tempdir().unwrap());
     let rows: Arc<dyn Store> = Arc::<MemoryStore>::clone(&fixture.store);
     let clock = Arc::<ManualClock>::clone(&fixture.clock);
-    let files = FileChunks::open(data.path(), Arc::clone(&rows), clock).unwrap();
+    let files = FileChunks::open(data.path(), Arc::clone(&rows), None, clock).unwrap();
     let committer = Arc::new(InlineCommitter(Arc::clone(&fixture.store)));
     let chunks = NodeChunks::new(Arc::new(files), database(Arc::clone(&rows), committer));
     let fixture = Fixture { chunks, ..fixture };
@@ -368,7 +368,7 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
     let verify = || {
         let (mut findings, now) = (Vec::new(), fixture.clock.now());
         let find = |finding| findings.push(finding);
-        let chunks = verify_chunks(data.path(), &rows, GRACE, now, find).unwrap();
+        let chunks = verify_chunks(data.path(), &rows, None, GRACE, now, find).unwrap();
         (chunks, findings)
     };
     assert_eq!(verify().0.missing.count, 0, "no row references the manifest");

@@ -13,7 +13,15 @@ const SHARED: u32 = 0o077;
 const STICKY: u32 = 0o1000;
 /// The files and subdirectories that Atoll creates in a data directory. The directory may also
 /// contain unrelated entries, for example if it is a mount point.
-const ENTRIES: [&str; 5] = ["db", "backup-scratch", "chunks", "audit", "torn-tail"];
+const ENTRIES: [&str; 7] = [
+    "db",
+    "placements",
+    "backup-scratch",
+    "chunks",
+    "audit",
+    "torn-tail",
+    "data-key",
+];
 
 /// Sets the process umask so that new files and directories are accessible only to their owner. The
 /// umask is used because RocksDB has no option for file modes.

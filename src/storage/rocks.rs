@@ -9,18 +9,23 @@
 //!   reopened, which replays the WAL and increments [`Store::generation`]. RocksDB's built-in
 //!   resume is not used, because it can keep a write in memory that the WAL has lost.
 //!
-//! Keys and values are opaque to this module. Only views have dedicated threads (`rocks_view.rs`).
+//! Keys and values are opaque to this module, and `rocks_codec.rs` encrypts them. Only views have
+//! dedicated threads (`rocks_view.rs`).
 
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rocksdb::{CompactOptions, DB, DBRawIterator, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{CompactOptions, DB, ReadOptions, WriteBatch, WriteOptions};
 
+use super::cipher::Cipher;
 use super::disk_reserve::DiskReserve;
+use super::rocks_codec::Codec;
 use super::rocks_deletions::Deletions;
+use super::rocks_encryption;
 use super::rocks_errors;
 use super::rocks_open::{self, OpenReport, handle};
 use super::rocks_options::{Resources, RocksConfig};
@@ -82,13 +87,41 @@ pub struct RocksStore {
 }
 
 impl RocksStore {
-    /// Opens the store in the data directory `dir`, creating it if necessary.
+    /// Opens the unencrypted store in the data directory `dir`, creating it if necessary.
     ///
     /// # Errors
     /// Returns [`StoreError::Corrupted`] with the name of the corrupt file, [`StoreError::Engine`]
     /// if another process has locked the directory, or [`StoreError::DiskFull`].
     pub fn open(dir: &Path, config: RocksConfig) -> Result<(Self, OpenReport), StoreError> {
-        let resources = Resources::new(config);
+        Self::open_with(dir, config, None)
+    }
+
+    /// Like [`Self::open`], but with encryption if `cipher` is set. An existing unencrypted store is
+    /// encrypted first, which takes as long as copying it.
+    ///
+    /// # Errors
+    /// Also returns [`StoreError::WrongKey`].
+    pub fn open_with(
+        dir: &Path,
+        config: RocksConfig,
+        cipher: Option<Arc<Cipher>>,
+    ) -> Result<(Self, OpenReport), StoreError> {
+        rocks_encryption::prepare(dir, config, cipher.as_ref())?;
+        Self::open_prepared(dir, config, cipher)
+    }
+
+    pub(super) fn open_prepared(
+        dir: &Path,
+        config: RocksConfig,
+        cipher: Option<Arc<Cipher>>,
+    ) -> Result<(Self, OpenReport), StoreError> {
+        let resources = Resources::new(
+            config,
+            Codec {
+                dir: dir.into(),
+                cipher,
+            },
+        );
         let reserve = DiskReserve::new(dir.to_owned(), config.disk_reserve_bytes);
         let (engine, mut report) =
             rocks_open::open(dir, &resources, &reserve, |tail| torn_tail::mark(dir, tail))?;
@@ -269,22 +302,26 @@ impl RocksStore {
         }
     }
 
-    fn batch(db: &DB, sets: &[WriteSet]) -> WriteBatch {
+    fn batch(&self, db: &DB, sets: &[WriteSet]) -> WriteBatch {
         // Preallocate, including RocksDB's framing overhead, to avoid repeated copies as the batch
         // grows.
         let bytes: usize = sets.iter().map(WriteSet::size_bytes).sum();
         let mut batch = WriteBatch::with_capacity_bytes(bytes + bytes / 8 + 64);
         // Looking up a handle compares family names, so do it once per batch.
         let mut handles = [None; Family::ALL.len()];
+        let codec = &self.resources.codec;
         for (family, update) in sets.iter().flat_map(WriteSet::iter) {
-            let family = *handles[family as usize].get_or_insert_with(|| handle(db, family));
+            let column = *handles[family as usize].get_or_insert_with(|| handle(db, family));
+            let stored = |key| codec.encode_key(family, key);
             match update {
-                Update::Put { key, value } => batch.put_cf(family, key, value),
-                Update::Delete { key } => batch.delete_cf(family, key),
+                Update::Put { key, value } => {
+                    batch.put_cf(column, stored(key), codec.encode_value(family, key, value));
+                }
+                Update::Delete { key } => batch.delete_cf(column, stored(key)),
                 // RocksDB would write an inverted range to its WAL and then fail on it at every
                 // startup.
                 Update::DeleteRange { from, to } if from >= to => {}
-                Update::DeleteRange { from, to } => batch.delete_range_cf(family, from, to),
+                Update::DeleteRange { from, to } => batch.delete_range_cf(column, stored(from), stored(to)),
             }
         }
         batch
@@ -293,61 +330,50 @@ impl RocksStore {
 
 impl Store for RocksStore {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let db = self.engine()?;
-        let value = db.get_pinned_cf(handle(&db, family), key);
-        let value = value.map_err(|error| rocks_errors::from_read(&self.dir, &error))?;
-        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+        let (db, codec) = (self.engine()?, &self.resources.codec);
+        let read = db.get_pinned_cf(handle(&db, family), codec.encode_key(family, key));
+        codec.decode_read(family, key, read)
     }
 
     fn scan(&self, family: Family, from: &[u8], to: &[u8], visit: Visit<'_>) -> Result<(), StoreError> {
         if from >= to {
             return Ok(());
         }
-        let db = self.engine()?;
+        let (db, codec) = (self.engine()?, &self.resources.codec);
         let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(to);
-        let mut iterator: DBRawIterator<'_> = db.raw_iterator_cf_opt(handle(&db, family), options);
-        iterator.seek(from);
-        while let Some((key, value)) = iterator.item() {
-            if visit(key, value).is_break() {
-                return Ok(());
-            }
-            iterator.next();
-        }
-        // An iterator also stops on an error, so check its status.
-        iterator
-            .status()
-            .map_err(|error| rocks_errors::from_read(&self.dir, &error))
+        options.set_iterate_upper_bound(codec.encode_key(family, to));
+        let mut iterator = db.raw_iterator_cf_opt(handle(&db, family), options);
+        iterator.seek(codec.encode_key(family, from));
+        codec.visit_entries(family, iterator, visit)
     }
 
     fn last(&self, family: Family, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, StoreError> {
         if from >= to {
             return Ok(None);
         }
-        let db = self.engine()?;
+        let (db, codec) = (self.engine()?, &self.resources.codec);
         let mut options = ReadOptions::default();
-        options.set_iterate_lower_bound(from);
-        options.set_iterate_upper_bound(to);
-        let mut iterator: DBRawIterator<'_> = db.raw_iterator_cf_opt(handle(&db, family), options);
+        options.set_iterate_lower_bound(codec.encode_key(family, from));
+        options.set_iterate_upper_bound(codec.encode_key(family, to));
+        let mut iterator = db.raw_iterator_cf_opt(handle(&db, family), options);
         iterator.seek_to_last();
-        if let Some((key, value)) = iterator.item() {
-            return Ok(Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))));
-        }
-        iterator
-            .status()
-            .map_err(|error| rocks_errors::from_read(&self.dir, &error))?;
-        Ok(None)
+        let mut last = None;
+        codec.visit_entries(family, iterator, &mut |key, value| {
+            last = Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+            ControlFlow::Break(())
+        })?;
+        Ok(last)
     }
 
     fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
-        self.views.open(&self.dir, self.engine()?)
+        self.views.open(&self.resources.codec, self.engine()?)
     }
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
         self.reserve.admit(sets)?;
         self.recover()?;
         let db = self.engine()?;
-        let batch = Self::batch(&db, sets);
+        let batch = self.batch(&db, sets);
         let mut options = WriteOptions::default();
         options.set_sync(durability == Durability::Synced);
         db.write_opt(batch, &options).map_err(|error| {
@@ -410,7 +436,7 @@ impl Store for RocksStore {
         let shredder = Shredder {
             store: self,
             db: &db,
-            dir: &self.dir,
+            codec: &self.resources.codec,
         };
         let result = shredder.run(rows);
         self.reserve.invalidate_reading();

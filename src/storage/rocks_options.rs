@@ -10,6 +10,7 @@ use rocksdb::{
     Options, WriteBufferManager,
 };
 
+use super::rocks_codec::Codec;
 use crate::model::limits;
 use crate::ports::store::Family;
 
@@ -75,16 +76,18 @@ impl Default for RocksConfig {
     }
 }
 
-/// Memory pools that are reused when the database is reopened.
+/// The memory pools and the encoding, which are reused when the database is reopened.
 pub(super) struct Resources {
     pub(super) cache: Cache,
     pub(super) memtables: WriteBufferManager,
     memtable_bytes: usize,
+    pub(super) codec: Codec,
 }
 
 impl Resources {
-    pub(super) fn new(config: RocksConfig) -> Self {
+    pub(super) fn new(config: RocksConfig, codec: Codec) -> Self {
         Self {
+            codec,
             cache: Cache::new_lru_cache(config.block_cache_bytes),
             // Stalls are disabled, because a writer would wait forever for a flush that fails on a
             // full disk. A family is flushed at 7/8 of the limit, and `set_max_write_buffer_number`
@@ -189,6 +192,12 @@ impl Resources {
             // About 90% of long-lived data is in the last level, where it is written once and
             // rarely read in full.
             options.set_bottommost_compression_type(DBCompressionType::Zstd);
+        }
+        if self.codec.needs_comparator(family) {
+            let codec = self.codec.clone();
+            let compare = move |left: &[u8], right: &[u8]| codec.compare(family, left, right);
+            // The name is persisted.
+            options.set_comparator("atoll.EncryptedSuffix.1", Box::new(compare));
         }
         options
     }

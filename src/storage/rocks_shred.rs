@@ -4,13 +4,15 @@
 //! they are compacted. The manifest also lists the first and last key of every former SST file, and
 //! a key can contain a set member or a field name.
 
+use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile};
 
+use super::rocks_codec::Codec;
 use super::rocks_errors;
 use super::rocks_open::handle;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
@@ -29,8 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct Shredder<'a> {
     pub(super) store: &'a dyn Store,
     pub(super) db: &'a DB,
-    /// The data directory.
-    pub(super) dir: &'a Path,
+    pub(super) codec: &'a Codec,
 }
 
 impl Shredder<'_> {
@@ -62,24 +63,28 @@ impl Shredder<'_> {
 
     fn flush(&self, family: Family) -> Result<(), StoreError> {
         let flushed = self.db.flush_cf(handle(self.db, family));
-        flushed.map_err(|error| rocks_errors::from_read(self.dir, &error))
+        flushed.map_err(|error| rocks_errors::from_read(&self.codec.dir, &error))
     }
 
     /// Rewrites the SST files of a family that have keys in `range`, or all of them.
     fn compact(&self, family: Family, range: Option<&KeyRange>) -> Result<(), StoreError> {
+        let stored = |key| self.codec.encode_key(family, key);
+        let range = range.map(|range| (stored(&range.from), stored(&range.to)));
+        let compare =
+            |key: &Option<Vec<u8>>, bound: &[u8]| Some(self.codec.compare(family, key.as_ref()?, bound));
         let is_input = |file: &LiveFile| {
-            let is_within = |range: &KeyRange| {
-                file.start_key.as_ref().is_some_and(|key| *key >= range.from)
-                    && file.end_key.as_ref().is_some_and(|key| *key < range.to)
+            let is_within = |(from, to): &(Cow<'_, [u8]>, Cow<'_, [u8]>)| {
+                compare(&file.start_key, from).is_some_and(Ordering::is_ge)
+                    && compare(&file.end_key, to).is_some_and(Ordering::is_lt)
             };
-            file.column_family_name == family.name() && range.is_none_or(is_within)
+            file.column_family_name == family.name() && range.as_ref().is_none_or(is_within)
         };
         let inputs = self.live_files(is_input)?;
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         // By default, a file that is already in the last level is not rewritten.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        let (from, to) = range.map(|range| (&range.from, &range.to)).unzip();
+        let (from, to) = range.unzip();
         self.db
             .compact_range_cf_opt(handle(self.db, family), from, to, &options);
         // A manual compaction returns no status, and is canceled silently at shutdown.
@@ -133,19 +138,19 @@ impl Shredder<'_> {
     /// Returns the names of the SST files that are part of the database and match `filter`.
     fn live_files(&self, filter: impl Fn(&LiveFile) -> bool) -> Result<BTreeSet<String>, StoreError> {
         let files = self.db.live_files();
-        let files = files.map_err(|error| rocks_errors::from_read(self.dir, &error))?;
+        let files = files.map_err(|error| rocks_errors::from_read(&self.codec.dir, &error))?;
         let name = |file: LiveFile| file.name.trim_start_matches('/').to_owned();
         Ok(files.into_iter().filter(filter).map(name).collect())
     }
 
     fn background_errors(&self) -> Result<Option<u64>, StoreError> {
         let errors = self.db.property_int_value("rocksdb.background-errors");
-        errors.map_err(|error| rocks_errors::from_read(self.dir, &error))
+        errors.map_err(|error| rocks_errors::from_read(&self.codec.dir, &error))
     }
 
     fn error(&self, detail: impl std::fmt::Display) -> StoreError {
         StoreError::Engine {
-            path: self.dir.to_owned(),
+            path: self.codec.dir.to_path_buf(),
             detail: detail.to_string(),
         }
     }

@@ -263,7 +263,11 @@ fn missing_or_corrupt_file_fails_open_with_file_name() {
 fn open_tolerates_unknown_column_families() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path()));
-    let resources = Resources::new(CONFIG);
+    let codec = crate::storage::rocks_codec::Codec {
+        dir: dir.path().into(),
+        cipher: None,
+    };
+    let resources = Resources::new(CONFIG, codec);
     let database = database_dir(dir.path());
     let mut families = resources.families(&[]);
     families.push(rocksdb::ColumnFamilyDescriptor::new(

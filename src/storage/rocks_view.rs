@@ -7,7 +7,6 @@
 //! [`limits::STORE_VIEW_MS_MAX`]. An open view would also block closing or reopening the database,
 //! so all views are closed first.
 
-use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -15,7 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rocksdb::{DB, ReadOptions, Snapshot};
 
-use super::rocks_errors;
+use super::rocks_codec::Codec;
 use super::rocks_open::handle;
 use crate::model::limits;
 use crate::ports::blocking::lower_thread_priority;
@@ -49,13 +48,13 @@ pub(super) struct Views {
 
 impl Views {
     /// Opens a view of the database's current contents.
-    pub(super) fn open(&self, dir: &Path, db: Arc<DB>) -> Result<Box<dyn StoreView>, StoreError> {
-        self.open_with_timeout(dir, db, Duration::from_millis(limits::STORE_VIEW_MS_MAX))
+    pub(super) fn open(&self, codec: &Codec, db: Arc<DB>) -> Result<Box<dyn StoreView>, StoreError> {
+        self.open_with_timeout(codec, db, Duration::from_millis(limits::STORE_VIEW_MS_MAX))
     }
 
     fn open_with_timeout(
         &self,
-        dir: &Path,
+        codec: &Codec,
         db: Arc<DB>,
         timeout: Duration,
     ) -> Result<Box<dyn StoreView>, StoreError> {
@@ -72,18 +71,18 @@ impl Views {
             requests: requests.clone(),
         });
         drop(open);
-        let path = dir.to_owned();
+        let owned_codec = codec.clone();
         let serve = move || {
             // Client reads do not use views, so this thread can run at low priority.
             lower_thread_priority();
-            serve_snapshot(&db, path, &ready, &request_rx, timeout);
+            serve_snapshot(&db, owned_codec, &ready, &request_rx, timeout);
             // Order matters: the database must be released before the view appears closed.
             drop(db);
             drop(alive);
         };
         let thread = std::thread::Builder::new().name("store-view".to_owned());
         thread.spawn(serve).map_err(|error| StoreError::Engine {
-            path: dir.to_owned(),
+            path: codec.dir.to_path_buf(),
             detail: format!("cannot spawn a store view thread: {error}"),
         })?;
         ready_rx.recv().map_err(|_| StoreError::ViewExpired)?;
@@ -119,13 +118,13 @@ impl Views {
 /// `timeout`.
 fn serve_snapshot(
     db: &DB,
-    dir: PathBuf,
+    codec: Codec,
     ready: &Sender<()>,
     requests: &Receiver<Request>,
     timeout: Duration,
 ) {
     let snapshot = db.snapshot();
-    let reader = Reader { db, snapshot, dir };
+    let reader = Reader { db, snapshot, codec };
     if ready.send(()).is_err() {
         return;
     }
@@ -138,18 +137,18 @@ fn serve_snapshot(
 struct Reader<'a> {
     db: &'a DB,
     snapshot: Snapshot<'a>,
-    dir: PathBuf,
+    codec: Codec,
 }
 
 impl Reader<'_> {
     fn get_all(&self, family: Family, keys: &[Vec<u8>]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        let family = handle(self.db, family);
+        let (column, codec) = (handle(self.db, family), &self.codec);
         let values = keys.iter().map(|key| {
-            let value = self
+            let stored = codec.encode_key(family, key);
+            let read = self
                 .snapshot
-                .get_pinned_cf_opt(family, key, uncached_read_options());
-            let value = value.map_err(|error| rocks_errors::from_read(&self.dir, &error))?;
-            Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+                .get_pinned_cf_opt(column, stored, uncached_read_options());
+            codec.decode_read(family, key, read)
         });
         values.collect()
     }
@@ -160,21 +159,13 @@ impl Reader<'_> {
             return Ok(page.finish());
         }
         let mut options = uncached_read_options();
-        options.set_iterate_upper_bound(to);
+        options.set_iterate_upper_bound(self.codec.encode_key(family, to));
         let mut iterator = self
             .snapshot
             .raw_iterator_cf_opt(handle(self.db, family), options);
-        iterator.seek(from);
-        while let Some((key, value)) = iterator.item() {
-            if page.add(key, value).is_break() {
-                return Ok(page.finish());
-            }
-            iterator.next();
-        }
-        // An iterator also stops on an error, so check its status.
-        iterator
-            .status()
-            .map_err(|error| rocks_errors::from_read(&self.dir, &error))?;
+        iterator.seek(self.codec.encode_key(family, from));
+        self.codec
+            .visit_entries(family, iterator, &mut |key, value| page.add(key, value))?;
         Ok(page.finish())
     }
 }

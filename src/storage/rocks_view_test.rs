@@ -8,6 +8,11 @@ use crate::storage::rocks_test_kit::{open, put};
 
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
+fn codec() -> Codec {
+    let dir = std::path::Path::new("data").into();
+    Codec { dir, cipher: None }
+}
+
 fn count_keys(view: &dyn StoreView) -> Result<usize, StoreError> {
     Ok(view.page(Family::Rows, b"", b"\xff", 1024)?.entries.len())
 }
@@ -19,7 +24,7 @@ fn view_expires_after_timeout() {
     put(&store, "a", b"1");
     let view = |timeout| {
         let database = store.database().unwrap();
-        Views::default().open_with_timeout(dir.path(), database, timeout)
+        Views::default().open_with_timeout(&codec(), database, timeout)
     };
     let (brief, lasting) = (
         view(Duration::from_millis(50)).unwrap(),
@@ -58,7 +63,7 @@ fn closing_all_views_releases_database() {
     let database = store.database().unwrap();
     let ref_count = Arc::strong_count(&database);
     let view = views
-        .open_with_timeout(dir.path(), Arc::clone(&database), LONG_TIMEOUT)
+        .open_with_timeout(&codec(), Arc::clone(&database), LONG_TIMEOUT)
         .unwrap();
     assert_eq!(Arc::strong_count(&database), ref_count + 1);
     views.close_all();

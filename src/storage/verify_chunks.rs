@@ -15,6 +15,7 @@ use crate::storage::chunk_references::{
     ReferenceStatus, all_needed_by, needed_by, reference_key, referenced_after,
 };
 use crate::storage::chunks::check_chunks;
+use crate::storage::cipher::Cipher;
 use crate::wire::keys::chunks as keys;
 use crate::wire::keys::references::Referrer;
 use crate::wire::manifest;
@@ -89,12 +90,13 @@ impl VerifiedChunks {
 pub fn verify_chunks(
     data: &Path,
     store: &Arc<dyn Store>,
+    cipher: Option<Arc<Cipher>>,
     unused_for: Duration,
     now: WallTime,
     mut report: impl FnMut(String),
 ) -> Result<VerifiedChunks, StoreError> {
     let mut chunks = VerifiedChunks::default();
-    let miscounted = check_chunks(data, Arc::clone(store), |id, put_at, read| {
+    let miscounted = check_chunks(data, Arc::clone(store), cipher, |id, put_at, read| {
         chunks.stored += 1;
         let status = ReferenceStatus::read(store.as_ref(), &id)?;
         chunks.without_owner += u64::from(!status.has_owner);

@@ -6,9 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use strum::VariantArray as _;
 
 use crate::model::ids::{BackupName, SinkName};
 use crate::model::lifecycle::ExpiredKind;
+use crate::model::merge::MergeFailure;
+use crate::model::placement::PlacementName;
 use crate::model::rows::ConflictOutcome;
 
 /// A monotonically increasing counter.
@@ -33,13 +36,48 @@ impl Counter {
 #[derive(Debug, Default)]
 pub struct NodeCounters {
     pub conflicts: ConflictCounts,
+    /// Number of S3 requests with a wrong SSE-C key or an unusable KMS key.
+    pub sse_key_rejections: Counter,
+    /// Number of reads that invoked a merge handler.
+    pub merges: Counter,
+    /// Counts of failed merges, indexed by [`MergeFailure`].
+    pub merge_failures: [Counter; MergeFailure::VARIANTS.len()],
     /// Number of reads that were sent to another replica because a replica failed.
     pub read_failovers: Counter,
+    /// Number of writes that this node has forwarded to a primary.
+    pub secondary_writes: Counter,
+    /// Number of writes that a retention or legal hold rejected.
+    pub lock_rejections: Counter,
     /// Counts of items expired by bucket lifecycle rules, in the order of [`ExpiredKind::ALL`].
     pub lifecycle_expirations: [Counter; ExpiredKind::ALL.len()],
     pub erasures: ErasureCounts,
+    pub access_logs: AccessLogCounts,
+    pub escrow: EscrowCounts,
     pub backups: ByName<BackupName, BackupCounts>,
     pub sinks: ByName<SinkName, SinkCounts>,
+    pub placements: ByName<PlacementName, RoutingCounts>,
+}
+
+/// Counts of S3 server access log records by outcome.
+#[derive(Debug, Default)]
+pub struct AccessLogCounts {
+    pub delivered: Counter,
+    /// Records that did not fit in their tenant's buffer.
+    pub overflowed: Counter,
+    /// Records whose target was deleted, has another owner or does not allow the delivery.
+    pub rejected: Counter,
+    pub over_quota: Counter,
+    /// Records whose target remained unavailable.
+    pub expired: Counter,
+}
+
+/// Counts of the requests for a placement that this region does not serve.
+#[derive(Debug, Default)]
+pub struct RoutingCounts {
+    pub proxied: Counter,
+    pub redirected: Counter,
+    /// Requests that were admitted for proxying but received no response from a member.
+    pub failed: Counter,
 }
 
 /// The metrics of several named instances.
@@ -81,6 +119,19 @@ pub struct SinkCounts {
     /// Age of the oldest event that was read from the log but not delivered.
     pub oldest_age_ms: AtomicU64,
     pub dead_letters: AtomicU64,
+}
+
+/// The decrements and transfers of bounded counters that this node executed.
+#[derive(Debug, Default)]
+pub struct EscrowCounts {
+    /// Decrements that used rights already held by this region.
+    pub local: Counter,
+    /// Decrements that succeeded after waiting for rights.
+    pub fetched: Counter,
+    pub sold_out: Counter,
+    pub unavailable: Counter,
+    /// Transfers of rights to other regions.
+    pub transfers: Counter,
 }
 
 /// The progress of erasures, as seen by this node.

@@ -19,6 +19,7 @@ use crate::model::vector::VersionVector;
 use crate::ports::link::{CloseCode, Connection, DialTarget, Traffic};
 use crate::telemetry::counts::{Counter, Histogram, exponential_bounds};
 use crate::topology::peer_node::PeerNode;
+use crate::topology::routing::NeighborState;
 use crate::wire::messages::Ping;
 
 /// How long a link stays quarantined after the last rejected timestamp. The sender retries every
@@ -127,6 +128,7 @@ pub struct LinkView {
 
 /// The link to one node of another region.
 pub struct Link {
+    pub neighbor: NeighborState,
     target: DialTarget,
     region: Arc<RegionLink>,
     /// The partitions that the peer is assumed to lead until it reports otherwise.
@@ -166,6 +168,7 @@ impl Link {
             differing: BTreeSet::new(),
         };
         Self {
+            neighbor: NeighborState::default(),
             target,
             region,
             default_leads,

@@ -8,11 +8,14 @@ use std::time::Duration;
 use crate::model::ids::{Incarnation, PartitionId, RegionId, ReplicaId, Seq};
 use crate::model::tick::Tick;
 use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
+use crate::storage::partition::{ReadError, read_value};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_region::PeerRegion;
 use crate::topology::peer_regions::PeerRegions;
+use crate::wire::keys::meta;
 
 /// This region as the origin of changes. Tracks the region's replica ID and detects local changes
 /// that were lost in a rollback.
@@ -20,6 +23,8 @@ pub struct LocalReplica {
     region: RegionId,
     incarnation: AtomicU32,
     is_confirmed: AtomicBool,
+    /// The latest incarnation that an operator has declared to have lost data, or 0.
+    declared_loss: AtomicU32,
     started_at: Tick,
     clock: Arc<ClusterClock>,
     peers: Arc<PeerRegions>,
@@ -43,6 +48,7 @@ impl LocalReplica {
             region: identity.region,
             incarnation: AtomicU32::new(identity.incarnation.0),
             is_confirmed: AtomicBool::new(is_confirmed),
+            declared_loss: AtomicU32::new(0),
             started_at,
             clock,
             peers,
@@ -73,6 +79,51 @@ impl LocalReplica {
     pub fn confirm(&self, incarnation: Incarnation) {
         self.incarnation.store(incarnation.0, Ordering::Release);
         self.is_confirmed.store(true, Ordering::Release);
+    }
+
+    /// Durably records that the incarnations before a forced new incarnation may have lost
+    /// acknowledged writes. A single-node region must already have stored the new incarnation.
+    ///
+    /// # Errors
+    /// Fails if the blocking write to `store` fails.
+    pub fn declare_loss(&self, store: &dyn Store) -> Result<(), StoreError> {
+        let lost = match self.groups.is_single_node() {
+            true => self.replica().incarnation.0.saturating_sub(1),
+            false => Incarnation::starting_at(self.clock.now(), None).0,
+        };
+        let lost = self.declared_loss.fetch_max(lost, Ordering::Relaxed).max(lost);
+        let mut set = WriteSet::new();
+        set.mark_essential();
+        set.put(Family::Meta, &meta::declared_loss(), &lost.to_be_bytes());
+        store.write(&[set], Durability::Synced)
+    }
+
+    /// Loads the loss that was declared before a restart or a configuration reload.
+    ///
+    /// # Errors
+    /// Fails if the stored value is unreadable.
+    pub fn load_declared_loss(&self, store: &dyn Store) -> Result<(), ReadError> {
+        let key = meta::declared_loss();
+        if let Some(lost) = read_value(store, Family::Meta, &key, meta::decode_declared_loss)? {
+            self.declared_loss.fetch_max(lost.0, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Returns the result of [`Self::declare_loss`], which each partition adds to its next entry.
+    pub fn declared_loss(&self) -> Option<Incarnation> {
+        Some(self.declared_loss.load(Ordering::Relaxed))
+            .filter(|lost| *lost > 0)
+            .map(Incarnation)
+    }
+
+    /// Returns the latest incarnation that is known to have lost data in any partition on this node.
+    pub fn lost_incarnation(&self) -> Option<Incarnation> {
+        let lost = |id| self.partitions.read(id, |view| view.lost_incarnation);
+        self.partitions
+            .ids()
+            .map(lost)
+            .fold(self.declared_loss(), Ord::max)
     }
 
     /// Returns the replica ID that this region uses for writes to a partition. In a multi-node

@@ -4,6 +4,7 @@
 //! This module spawns no tasks and sends no messages. Locks are held briefly and never across an
 //! await.
 
+pub(crate) mod counterparts;
 pub mod fenced_nodes;
 pub mod group_table;
 pub mod identity;
@@ -19,5 +20,7 @@ pub mod peer_region;
 pub mod peer_regions;
 pub mod peer_view;
 pub(crate) mod region_table;
+pub mod routing;
 pub mod salvage;
 pub mod signal;
+pub mod takeover;

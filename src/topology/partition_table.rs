@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use crate::model::coverage::Coverage;
 use crate::model::digest::DigestSum;
 use crate::model::hlc::Hlc;
-use crate::model::ids::{LogIndex, PartitionCount, PartitionId, RegionId};
+use crate::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, RegionId};
 use crate::model::lineage::Lineage;
 use crate::model::partition::PartitionState;
 use crate::model::raft::RaftIndex;
@@ -50,6 +50,8 @@ pub struct PartitionView {
     pub log_bytes: u64,
     /// Total number of entries ever written to the conflict log.
     pub losing_versions_written: u64,
+    /// See [`PartitionState::lost_incarnation`].
+    pub lost_incarnation: Option<Incarnation>,
     /// The tombstones that are waiting to be purged.
     pub tombstones: TombstoneTally,
     /// The regions that kept the tombstones from becoming stable in the last purge round.
@@ -97,6 +99,7 @@ impl PartitionView {
         self.log_bytes = state.log_bytes;
         self.losing_versions_written = state.losing_versions_written;
         self.tombstones = state.tombstones;
+        self.lost_incarnation = state.lost_incarnation;
         self.search_indexes.clone_from(&state.search_indexes);
     }
 

@@ -90,6 +90,19 @@ impl PauseTable {
         }
     }
 
+    /// Copies the global engine's decisions into this placement engine until canceled.
+    pub async fn follow(&self, global: &Self) {
+        let (mut decisions, mut regions) = (global.subscribe(), self.peers.subscribe());
+        loop {
+            self.merge(global.all());
+            tokio::select! {
+                biased;
+                _ = decisions.changed() => {}
+                () = regions.changed() => {}
+            }
+        }
+    }
+
     fn apply(&self, region: RegionId, pause: LinkPause) -> oneshot::Receiver<Result<(), StoreError>> {
         let LinkPause { is_paused, timestamp } = pause;
         tracing::info!(

@@ -1,17 +1,7 @@
 //! The identity of a node in another region.
 
-use derive_more::derive::Display;
-
-use crate::model::ids::{NodeId, RegionId};
+pub use crate::model::hubs::routes::PeerNode;
 use crate::ports::link::{DialTarget, PeerIdentity};
-
-/// A node of another region.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display)]
-#[display("{region}/{node}")]
-pub struct PeerNode {
-    pub region: RegionId,
-    pub node: NodeId,
-}
 
 impl From<&DialTarget> for PeerNode {
     fn from(target: &DialTarget) -> Self {

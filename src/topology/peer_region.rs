@@ -47,6 +47,7 @@ struct Inner {
     has_log_gap: bool,
     lag: LagTracker,
     catch_up: CatchUpRate,
+    via: Vec<RegionId>,
 }
 
 /// A remote region and the links to its nodes.
@@ -90,6 +91,7 @@ impl PeerRegion {
                 has_log_gap: false,
                 lag: LagTracker::new(region, now),
                 catch_up: CatchUpRate::default(),
+                via: Vec::new(),
             }),
         }
     }
@@ -304,6 +306,16 @@ impl PeerRegion {
         }
     }
 
+    /// Returns the hubs on the route to the region.
+    pub fn via(&self) -> Vec<RegionId> {
+        self.inner.lock().via.clone()
+    }
+
+    /// Records the hubs on the route to the region, for status reports.
+    pub(super) fn set_via(&self, hubs: Vec<RegionId>) {
+        self.inner.lock().via = hubs;
+    }
+
     /// Records whether the log was truncated past entries that the region has not acknowledged.
     pub fn set_log_gap(&self, has_log_gap: bool) {
         self.inner.lock().has_log_gap = has_log_gap;
@@ -422,6 +434,7 @@ impl PeerRegion {
             region: self.region,
             state: peer_state(link, lag),
             link,
+            via: inner.via.clone(),
             rtt_ms: round_trip.map(|time| time.as_secs_f64() * 1000.0),
             lag_ms: lag.lag_ms,
             behind_changes: lag.changes,

@@ -8,14 +8,16 @@ use tokio::sync::Notify;
 
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
-use crate::model::region_list::{Epoch, MemberState, RegionList};
+use crate::model::region_list::{Epoch, MemberState, RegionList, Secondary};
 use crate::model::stability::AppliedReport;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Connection;
 use crate::topology::link::Link;
 use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_region::PeerRegion;
+use crate::topology::routing::Routing;
 use crate::topology::signal::{Signal, Subscription};
+use crate::topology::takeover::Takeover;
 
 /// Number of missed heartbeats after which a peer is considered unreachable.
 const MISSED_HEARTBEATS_MAX: u32 = 5;
@@ -25,6 +27,9 @@ pub struct PeerEpoch {
     pub list: Arc<RegionList>,
     /// State of the local region, or `None` if it is waiting to be added.
     pub local_state: Option<MemberState>,
+    local: RegionId,
+    /// Settings of the local region in `list`, or `None` if it is a primary.
+    secondary: Option<Secondary>,
     /// The remote voters, followed by the remote learners.
     regions: Vec<Arc<PeerRegion>>,
     voter_count: usize,
@@ -36,7 +41,9 @@ impl PeerEpoch {
     pub(crate) fn new(local: RegionId, list: Arc<RegionList>, mut regions: Vec<Arc<PeerRegion>>) -> Self {
         regions.sort_by_key(|peer| !list.is_voter(&peer.region()));
         Self {
+            local,
             local_state: list.state(&local),
+            secondary: list.secondary(&local),
             voter_count: regions.partition_point(|peer| list.is_voter(&peer.region())),
             list,
             regions,
@@ -90,6 +97,10 @@ pub struct PeerRegions {
     clock: Arc<ClusterClock>,
     /// Notified when a peer sends an acknowledgment, and when the epoch changes.
     pub acknowledged: Notify,
+    pub routing: Routing,
+    pub takeover: Takeover,
+    /// In a placement engine, the global engine's regions, which determine the roles.
+    global: OnceLock<Arc<PeerRegions>>,
 }
 
 impl PeerRegions {
@@ -101,6 +112,9 @@ impl PeerRegions {
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             clock,
             acknowledged: Notify::new(),
+            routing: Routing::default(),
+            takeover: Takeover::default(),
+            global: OnceLock::new(),
         }
     }
 
@@ -155,6 +169,11 @@ impl PeerRegions {
         &self.current().list
     }
 
+    /// Returns whether the region list defines any placement.
+    pub fn has_placements(&self) -> bool {
+        !self.list().placements().is_empty()
+    }
+
     /// Returns the state of the local region, or `None` if it is waiting to be added.
     pub fn local_state(&self) -> Option<MemberState> {
         self.current().local_state
@@ -195,6 +214,63 @@ impl PeerRegions {
             .changing()
             .filter(|entry| entry.state == MemberState::Evicting);
         linked.chain(evicting.map(|entry| (entry.id, None))).collect()
+    }
+
+    /// Derives the roles of a placement's regions from `global`. The placement's list stores no
+    /// roles, so a promotion does not need a majority of the placement.
+    pub(crate) fn inherit_roles(&self, global: &Arc<Self>) {
+        self.global.get_or_init(|| Arc::clone(global));
+    }
+
+    /// Returns the settings of the local region if it is a secondary.
+    pub fn secondary(&self) -> Option<Secondary> {
+        let current = self.current();
+        match self.global.get() {
+            Some(_) => self.secondary_of(current.local),
+            None => current.secondary,
+        }
+    }
+
+    /// Returns the settings of `region` if it is a secondary.
+    pub fn secondary_of(&self, region: RegionId) -> Option<Secondary> {
+        let Some(global) = self.global.get() else {
+            return self.list().secondary(&region);
+        };
+        global
+            .secondary_of(region)
+            .filter(|_| !self.primaries_for(region).is_empty())
+    }
+
+    /// Returns the regions to which `region` forwards writes, in order of preference.
+    pub fn primaries_for(&self, region: RegionId) -> Vec<RegionId> {
+        match self.global.get() {
+            Some(global) => global.list().primaries_within(self.list(), region),
+            None => self.list().primaries_for(region).collect(),
+        }
+    }
+
+    /// Returns `region` if it is a primary, and otherwise its first choice among the primaries.
+    pub fn primary_of(&self, region: RegionId) -> RegionId {
+        self.primaries_for(region).first().copied().unwrap_or(region)
+    }
+
+    /// Returns whether this node forwards the writes of its clients to a primary.
+    pub fn forwards_writes(&self) -> bool {
+        self.secondary().is_some() && !self.takeover.is_active()
+    }
+
+    /// Returns the first primary of the region `secondary` that has a reachable leader for
+    /// `partition`. A region that is resyncing or has lost its quorum has no such leader.
+    pub fn available_primary(&self, secondary: RegionId, partition: PartitionId) -> Option<RegionId> {
+        let now = self.clock.tick();
+        let leads = |link: &Arc<Link>| {
+            link.leads().contains(partition)
+                && link.last_ping().is_some()
+                && link.is_reachable(now, self.timeout_ms)
+                && link.outbound().is_some()
+        };
+        let mut primaries = self.primaries_for(secondary).into_iter();
+        primaries.find(|id| self.region(id).is_some_and(|peer| peer.links().iter().any(leads)))
     }
 
     /// Returns the peer region with the given ID.

@@ -36,6 +36,8 @@ pub struct PeerView {
     /// The peer's health as observed from this region.
     pub state: RegionState,
     pub link: LinkState,
+    /// The hubs on the route to the peer, nearest first. Empty if the route is direct or missing.
+    pub via: Vec<RegionId>,
     /// Round-trip time, or `None` while disconnected.
     pub rtt_ms: Option<f64>,
     /// Replication lag of this region behind the peer. 0 when idle and caught up.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::model::hubs::HubLayout;
 use crate::model::ids::{PartitionCount, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::region_list::{Comparison, NodeAddress, RegionEntry, RegionList};
@@ -28,6 +29,9 @@ pub(crate) struct RegionTableParts {
     pub(crate) local: PeerNode,
     /// The regions in `regions.toml`. Their nodes take precedence over the nodes in the list.
     pub(crate) configured: BTreeMap<RegionId, Vec<NodeAddress>>,
+    pub(crate) hubs: HubLayout,
+    /// Whether the list belongs to a placement's engine, which has only some configured regions.
+    pub(crate) is_placement: bool,
     pub(crate) partitions: PartitionCount,
     pub(crate) heartbeat_interval: Duration,
     pub(crate) clock: Arc<ClusterClock>,
@@ -50,7 +54,8 @@ impl RegionTable {
         parts.warn_if_different(&list);
         let durable_epoch = AtomicU32::new(list.epoch().0);
         let first = parts.link(Arc::new(list), None);
-        let peers = PeerRegions::new(first, parts.heartbeat_interval, Arc::clone(&parts.clock));
+        let mut peers = PeerRegions::new(first, parts.heartbeat_interval, Arc::clone(&parts.clock));
+        peers.routing.layout = parts.hubs.clone();
         Self {
             peers: Arc::new(peers),
             parts,
@@ -194,6 +199,9 @@ impl RegionTableParts {
     }
 
     fn warn_if_different(&self, list: &RegionList) {
+        if self.is_placement {
+            return;
+        }
         let node = self.local.node;
         if let Some(reason) = list.exclusion(&self.local.region) {
             tracing::warn!(%node, "{reason}");

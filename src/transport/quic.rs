@@ -138,6 +138,17 @@ impl QuicNetwork {
         server.expect("the test's certificates are consistent");
     }
 
+    /// Moves the endpoint to an ephemeral port, so that a reload can bind the configured port.
+    /// Closed connections keep the endpoint alive for three probe timeouts, which can be minutes
+    /// after a peer has stalled.
+    fn release_port(&self) -> io::Result<()> {
+        let mut ephemeral = self.local_address;
+        ephemeral.set_port(0);
+        // Quinn retains the previous socket for connection migration, so one call is not enough.
+        self.dialer.endpoint.rebind(UdpSocket::bind(ephemeral)?)?;
+        self.dialer.endpoint.rebind(UdpSocket::bind(ephemeral)?)
+    }
+
     fn close(&self) {
         self.stopped.cancel();
         self.supervisor.cancel();
@@ -176,5 +187,8 @@ impl Network for QuicNetwork {
         self.supervisor.stop().await;
         // Peers that are not notified in time detect the close through their idle timeout.
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.dialer.endpoint.wait_idle()).await;
+        if let Err(error) = self.release_port() {
+            tracing::warn!(%error, address = %self.local_address, "cannot release the QUIC port until all connections have drained");
+        }
     }
 }

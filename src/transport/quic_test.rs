@@ -75,6 +75,26 @@ async fn shutdown_closes_network_and_notifies_peer() {
     conformance::shutdown_closes_network_and_notifies_peer(&cluster()).await;
 }
 
+/// Covers nats-io/nats-server#3009: a reload must work whatever the state of the connections.
+#[tokio::test]
+async fn shutdown_releases_the_port_while_the_endpoint_is_alive() {
+    let cluster = cluster();
+    let (dialer, acceptor) = (
+        cluster.bind("us-east", "us-east-1"),
+        cluster.bind("eu-west", "eu-west-1"),
+    );
+    let connection = within(dialer.dial(&dial_target(&acceptor))).await.unwrap();
+    dialer.shutdown().await;
+    // A handle to a drained connection retains its socket. A reload drops all such handles.
+    drop(connection);
+    within(async {
+        while UdpSocket::bind(dialer.local_address()).is_err() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn address_in_use_error_includes_address() {
     let cluster = cluster();

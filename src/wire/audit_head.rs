@@ -1,4 +1,4 @@
-//! Stores the last line of each node's audit log as a register in the `_iam` namespace. The
+//! Stores the head of each node's audit log as a register in the `_iam` namespace. The
 //! register is replicated to all nodes, which makes truncation detectable: an intact log must
 //! contain the stored line.
 
@@ -8,7 +8,7 @@ use crate::model::record::{RecordId, RecordType};
 /// Key prefix of audit head records.
 pub const PREFIX: &str = "audit:";
 
-/// Returns the ID of the record that stores the last line of a node's audit log.
+/// Returns the ID of the record that stores the head of a node's audit log.
 #[must_use]
 pub fn record_of(node: NodeId) -> RecordId {
     let key = Key::new(&format!("{PREFIX}{node}")).expect("node IDs form valid record keys");

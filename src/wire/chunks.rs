@@ -2,7 +2,8 @@
 //!
 //! A segment is a header followed by records. Each record has a fixed-size header, usually followed
 //! by the chunk data. The chunk ID serves as the data's checksum, so the header checksum covers
-//! only the header. Like other stored values, index values start with a format number.
+//! only the header. With encryption at rest, the header and the data of a record are encrypted
+//! separately. Like other stored values, index values start with a format number.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,9 +13,12 @@ use crate::wire::codec::{self, DecodeError};
 
 const SEGMENT_FORMAT: u8 = 1;
 const LOCATION_FORMAT: u8 = 1;
-const USAGE_FORMAT: u8 = 1;
+const USAGE_FORMAT: u8 = 2;
 const OWNER_FORMAT: u8 = 1;
 const CHECKSUM_BYTES: usize = 8;
+
+/// Number of bytes that encryption adds to a record header, to chunk data or to a stored value.
+pub const SEALED_OVERHEAD_BYTES: usize = 32;
 
 /// Identifies a segment file. Numbers increase and are never reused while still referenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -95,9 +99,14 @@ impl RecordHeader {
 
     /// Returns the record size, including the header.
     #[must_use]
-    pub fn record_bytes(&self) -> u64 {
-        Self::BYTES as u64 + u64::from(self.len.unwrap_or(0))
+    pub fn record_bytes(&self, is_encrypted: bool) -> u64 {
+        let data = self.len.map(|len| stored_bytes(len as usize, is_encrypted));
+        stored_bytes(Self::BYTES, is_encrypted) + data.unwrap_or(0)
     }
+}
+
+fn stored_bytes(len: usize, is_encrypted: bool) -> u64 {
+    (len + usize::from(is_encrypted) * SEALED_OVERHEAD_BYTES) as u64
 }
 
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
@@ -144,13 +153,17 @@ pub struct SegmentUsage {
     pub chunks: u64,
     /// Total size of the live chunks.
     pub bytes: u64,
+    /// Whether the records are encrypted. A segment never has records of both kinds.
+    pub is_encrypted: bool,
 }
 
 impl SegmentUsage {
     /// Returns the size of the live records, including their headers.
     #[must_use]
     pub fn record_bytes(&self) -> u64 {
-        self.bytes + self.chunks * RecordHeader::BYTES as u64
+        let overhead =
+            stored_bytes(RecordHeader::BYTES, self.is_encrypted) + stored_bytes(0, self.is_encrypted);
+        self.bytes + self.chunks * overhead
     }
 
     /// Returns whether live records occupy less than half of the segment.
@@ -215,8 +228,9 @@ mod tests {
             end: 300,
             chunks: 2,
             bytes: 70_000,
+            is_encrypted: true,
         };
-        assert_eq!(HEXLOWER.encode(&usage.encode()), "01fb2c0102fc70110100");
+        assert_eq!(HEXLOWER.encode(&usage.encode()), "02fb2c0102fc7011010001");
         assert_eq!(SegmentUsage::decode(&usage.encode()), Ok(usage));
     }
 

@@ -6,6 +6,7 @@
 //! | `erasing:ID:cutoff:REGION` | a region's cutoff |
 //! | `erasing:ID:deletions:NODE` | the deletes that a node wrote |
 //! | `erasing:ID:node:NODE` | a node's progress |
+//! | `erasing:ID:placement:PLACEMENT` | a placement's receipt, once it exists |
 //! | `erasing:ID:region:REGION` | a region's progress |
 //! | `erased:ID` | the receipt, which replaces all other parts |
 
@@ -26,6 +27,7 @@ pub fn key_of(id: ErasureId, part: &Part) -> Key {
         Part::Deletions(node, _) => format!("{PENDING_PREFIX}{id}:deletions:{node}"),
         Part::Node(node, _) => format!("{PENDING_PREFIX}{id}:node:{node}"),
         Part::Region(region, _) => format!("{PENDING_PREFIX}{id}:region:{region}"),
+        Part::Placement(placement, _) => format!("{PENDING_PREFIX}{id}:placement:{placement}"),
         Part::Receipt(_) => format!("{RECEIPT_PREFIX}{id}"),
     };
     Key::new(&text).expect("IDs and names are short enough for a key")

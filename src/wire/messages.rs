@@ -12,10 +12,12 @@ use serde::{Deserialize, Serialize};
 use crate::model::consensus::{BootstrapResponse, MemberId};
 use crate::model::digest::LeafId;
 use crate::model::hlc::{Hlc, WallTime};
+use crate::model::hubs::routes::{Announcement, PeerNode};
 use crate::model::ids::{
     ClusterName, Incarnation, NodeId, PartitionCount, PartitionId, RegionId, ReplicaId, Seq,
 };
 use crate::model::partition_set::PartitionSet;
+use crate::model::placement::PlacementId;
 use crate::model::region_list::RegionList;
 use crate::model::repair::RowSelection;
 use crate::model::replication::leadership::LeadershipClaim;
@@ -26,10 +28,10 @@ use crate::wire::heartbeat::{Acknowledgement, NodeHeartbeat};
 use crate::wire::snapshot::SnapshotId;
 
 /// The newest supported protocol version.
-pub const PROTOCOL_VERSION: u16 = 13;
+pub const PROTOCOL_VERSION: u16 = 14;
 /// The oldest supported protocol version. A peer is never sent messages that are newer than the
 /// version it supports.
-pub const PROTOCOL_VERSION_MIN: u16 = 13;
+pub const PROTOCOL_VERSION_MIN: u16 = 14;
 /// Links a commit to the trace contexts of the requests that produced it. The commit is identified
 /// by its partition and the dot (replica ID and sequence number) of its last change.
 pub type TracedCommit = (PartitionId, Dot, Vec<TraceContext>);
@@ -342,6 +344,28 @@ pub enum Message {
     /// newer, and responds with its durable list. Also sent instead of `Welcome` if the list is the
     /// reason for rejecting the dialing node.
     Regions(Arc<RegionList>),
+    /// The sender's routes and subscriptions. In a cluster with hubs, sent on the control stream
+    /// between neighbors whenever the content changes.
+    Routes(Announcement),
+    /// Makes a new connection one hop of a tunnel. Lists the dialing node, the hubs and the target.
+    /// The handshake follows on the next stream.
+    OpenTunnel(Vec<PeerNode>),
+    /// Response to `OpenTunnel`, once all further hops are connected.
+    TunnelOpened {
+        /// Round-trip time between the sender and the target.
+        round_trip_micros: u32,
+        /// Expiry of the target's certificate in Unix seconds. `None` if the sender is the target.
+        certificate_expires: Option<u32>,
+    },
+    /// Replaces `Heartbeat` on the first hop of a tunnel. The hub adds the other fields.
+    Echo { ping: Ping, echo: Option<Ping> },
+    /// Requests the state of a placement's engine. As the first message of a connection or tunnel,
+    /// also passes the connection to that engine, whose handshake follows on the next stream.
+    Placement(PlacementId),
+    /// Response to `Placement`: whether the engine can serve requests.
+    PlacementReady(bool),
+    /// An encrypted [`ProxiedRequest`](crate::wire::relay::ProxiedRequest), on its own stream.
+    Proxy(Bytes),
 }
 
 impl Message {

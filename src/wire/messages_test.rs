@@ -5,7 +5,7 @@ use super::*;
 use crate::model::limits;
 
 /// Number of message variants.
-const VARIANTS: u8 = 27;
+const VARIANTS: u8 = 31;
 
 fn introduction() -> Introduction {
     Introduction {

@@ -16,6 +16,7 @@ pub mod agreement;
 pub mod audit_head;
 #[cfg(feature = "node")]
 pub mod batch;
+pub mod binding;
 pub mod bootstrap;
 pub mod chunks;
 pub mod codec;
@@ -25,7 +26,9 @@ pub mod group;
 pub mod heartbeat;
 pub mod idempotency;
 pub mod keys;
+pub mod kms;
 pub mod manifest;
+pub mod merge_handler;
 pub mod messages;
 pub mod namespace;
 pub mod pauses;

@@ -13,6 +13,8 @@ use crate::model::bucket::Bucket;
 use crate::model::change::ConflictPolicy;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Key, Namespace, PartitionId, RegionId, Seq};
+use crate::model::merge::MergeHandler;
+use crate::model::namespace::NamespaceConfiguration;
 use crate::model::rate_limit::RateLimit;
 use crate::model::record::{RecordId, RecordType};
 use crate::wire::codec::DecodeError;
@@ -68,7 +70,7 @@ impl Setting {
 pub enum StoredSetting {
     /// The value of [`Setting::ConflictPolicy`].
     ConflictPolicy {
-        /// `lww`, `siblings` or `custom`.
+        /// `lww`, `siblings` or `custom:HANDLER`.
         conflict_policy: String,
     },
     /// The value of [`Setting::DefaultConsistency`].
@@ -236,7 +238,7 @@ fn stored_name_of(record: &RecordId) -> Option<Namespace> {
     namespace.filter(|namespace| !namespace.is_system())
 }
 
-/// Returns the stored name of a conflict policy.
+/// Returns the name of a conflict policy, without its handler.
 #[must_use]
 pub fn policy_name(policy: ConflictPolicy) -> &'static str {
     match policy {
@@ -246,16 +248,26 @@ pub fn policy_name(policy: ConflictPolicy) -> &'static str {
     }
 }
 
-/// Parses a conflict policy name.
+/// Formats a namespace's conflict policy and its handler, for storage and for clients.
 #[must_use]
-pub fn parse_policy(name: &str) -> Option<ConflictPolicy> {
-    [
-        ConflictPolicy::Lww,
-        ConflictPolicy::Siblings,
-        ConflictPolicy::Custom,
-    ]
-    .into_iter()
-    .find(|policy| policy_name(*policy) == name)
+pub fn format_policy(configuration: &NamespaceConfiguration) -> String {
+    match &configuration.merge_handler {
+        Some(handler) => format!("custom:{handler}"),
+        None => policy_name(configuration.conflict_policy).to_owned(),
+    }
+}
+
+/// Parses the output of [`format_policy`].
+#[must_use]
+pub fn parse_policy(text: &str) -> Option<(ConflictPolicy, Option<Arc<MergeHandler>>)> {
+    Some(match text {
+        "lww" => (ConflictPolicy::Lww, None),
+        "siblings" => (ConflictPolicy::Siblings, None),
+        _ => {
+            let handler = text.strip_prefix("custom:")?.parse().ok()?;
+            (ConflictPolicy::Custom, Some(Arc::new(handler)))
+        }
+    })
 }
 
 /// Serializes a setting as JSON.

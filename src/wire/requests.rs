@@ -19,8 +19,9 @@ use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
 use crate::model::object::{ChunkId, ObjectVersion, pair_bytes};
+use crate::model::partitioning::are_colocated;
 use crate::model::paxos::Proposal;
-use crate::model::placement::are_colocated;
+use crate::model::placement::PlacementName;
 use crate::model::record::Version;
 use crate::model::region_list::Epoch;
 use crate::model::request::{
@@ -65,6 +66,8 @@ pub enum PeerRequest {
     /// Executes an encoded [`RelayedRequest`](crate::wire::relay::RelayedRequest), which is
     /// encrypted if the sender has `auth.key`.
     Relay(Bytes),
+    /// Reads or changes settings, or reads usage, in the receiver's engine for a placement.
+    ExecuteIn(PlacementName, Box<Request>),
 }
 
 /// A query that supports a decommission, an eviction or a readmission.
@@ -113,6 +116,7 @@ impl PeerRequest {
         let request: Self = codec::decode_versioned(REQUEST, REQUEST_FORMAT, bytes)?;
         match &request {
             Self::Execute(request) => check_request(request)?,
+            Self::ExecuteIn(_, request) => check_metadata_request(request)?,
             Self::Chunks(request) => check_chunks(request)?,
             Self::Vote { subject, proposal } => check_vote(subject, proposal)?,
             Self::Log(..)
@@ -152,6 +156,16 @@ fn check_request(request: &Request) -> Result<(), DecodeError> {
     }
 }
 
+fn check_metadata_request(request: &Request) -> Result<(), DecodeError> {
+    match &request.action {
+        Action::Configure(..)
+        | Action::Read(Query::Configuration(_) | Query::Namespaces(_) | Query::Summaries(_)) => {
+            check_request(request)
+        }
+        _ => reject("it accesses the records of a placement"),
+    }
+}
+
 fn check_chunks(request: &ChunkRequest) -> Result<(), DecodeError> {
     match request {
         ChunkRequest::Get(chunks)
@@ -187,6 +201,9 @@ fn check_transaction(namespace: &Namespace, transaction: &Transaction) -> Result
     // All limits in this module are inclusive.
     if !(1..=limits::OPERATIONS_PER_REQUEST_MAX).contains(&writes.len()) {
         return reject(format!("it has {} writes", writes.len()));
+    }
+    if writes.len() > 1 && transaction.moves_rights() {
+        return reject("it moves rights in a batch");
     }
     let is_colocated = |write: &WriteRequest| {
         // System records share one partition regardless of their keys.
@@ -273,7 +290,11 @@ fn is_valid_query(query: &Query) -> bool {
         Query::Keys { prefix, page, .. } => prefix.len() <= limits::KEY_BYTES_MAX && is_valid_page(page),
         Query::Conflicts { limit, .. } => (1..=limits::CONFLICTS_MAX).contains(limit),
         Query::Objects(query) => query.is_bounded(),
-        Query::Configuration(_) | Query::Namespaces(_) | Query::Digests | Query::Barrier { .. } => true,
+        Query::Configuration(_)
+        | Query::Namespaces(_)
+        | Query::Summaries(_)
+        | Query::Digests
+        | Query::Barrier { .. } => true,
     }
 }
 

@@ -232,6 +232,7 @@ fn transaction_invariants_are_validated() {
                 key: IdempotencyKey::new("id").unwrap(),
             },
             fingerprint: Fingerprint([7; 32]),
+            pin_to: None,
         }),
     };
     let good = execute(Request::new("shop".parse().unwrap(), Action::Write(idempotent)));

@@ -4,12 +4,19 @@
 //!
 //! Decoding does not depend on the region list, so a token stays valid when the list changes.
 //!
+//! Each placement has its own timestamps and region list. Its entries are named `N/REGION`, where
+//! `N` is the epoch in which the placement was created, and the entry `N/` holds its epoch.
+//!
 //! The libraries in `src/clients` read the timestamps, so update them with the format (decision
 //! 0079).
+
+use std::collections::BTreeMap;
 
 use crate::model::hlc::Hlc;
 use crate::model::ids::{ClusterName, RegionId};
 use crate::model::limits;
+use crate::model::placement::PLACEMENTS_MAX;
+use crate::model::region_list::Epoch;
 use crate::model::session::SessionToken;
 
 const VERSION: u8 = 2;
@@ -17,8 +24,15 @@ const VERSION: u8 = 2;
 const TAG_BYTES: usize = 4;
 /// Initial buffer size, which fits a token with three or four regions.
 const TYPICAL_BYTES: usize = 96;
-/// Maximum number of entries in a token. A token can also name regions that have been removed.
+/// Maximum number of regions per engine. A token can also name regions that have been removed.
 const ENTRIES_MAX: usize = 2 * limits::REGIONS_MAX;
+
+/// Maximum number of engines in a token, which can also name placements that have been deleted.
+const ENGINES_MAX: usize = 2 * PLACEMENTS_MAX;
+
+/// A client's session in each engine. The key is the epoch in which the placement was created, or
+/// `None` for the global engine.
+pub type EngineTokens = BTreeMap<Option<Epoch>, SessionToken>;
 
 type Tag = [u8; TAG_BYTES];
 
@@ -71,28 +85,61 @@ impl TokenCodec {
         Self { cluster_tag, ..self }
     }
 
+    /// Encodes a session that involves only the global engine.
     #[must_use]
     pub fn encode(&self, token: &SessionToken) -> Vec<u8> {
+        self.encode_all([(&None, token)])
+    }
+
+    /// Encodes the entries of [`EngineTokens`], which must be in order.
+    #[must_use]
+    pub fn encode_all<'a>(
+        &self,
+        tokens: impl IntoIterator<Item = (&'a Option<Epoch>, &'a SessionToken)>,
+    ) -> Vec<u8> {
+        let mut tokens = tokens.into_iter().peekable();
+        let global = tokens.peek().filter(|(engine, _)| engine.is_none());
+        let epoch = global.map_or(0, |(_, token)| token.epoch);
         let mut bytes = Vec::with_capacity(TYPICAL_BYTES);
         bytes.push(VERSION);
         bytes.extend(self.cluster_tag);
-        bytes.extend(u32::try_from(token.epoch).unwrap_or(u32::MAX).to_be_bytes());
-        for (region, timestamp) in token.iter() {
-            // A region name never contains a zero byte.
-            bytes.extend(region.as_str().as_bytes());
-            bytes.push(0);
-            bytes.extend(timestamp.0.to_be_bytes());
+        bytes.extend(u32::try_from(epoch).unwrap_or(u32::MAX).to_be_bytes());
+        for (engine, token) in tokens {
+            let prefix = engine
+                .map(|created| format!("{}/", created.0))
+                .unwrap_or_default();
+            let mut push = |name: &str, value: u64| {
+                bytes.extend(prefix.as_bytes());
+                // A region name never contains a zero byte or a slash.
+                bytes.extend(name.as_bytes());
+                bytes.push(0);
+                bytes.extend(value.to_be_bytes());
+            };
+            if engine.is_some() && token.epoch > 0 {
+                push("", token.epoch);
+            }
+            for (region, timestamp) in token.iter() {
+                push(region.as_str(), timestamp.0);
+            }
         }
         let checksum = tag(&bytes);
         bytes.extend(checksum);
         bytes
     }
 
-    /// Decodes the output of [`Self::encode`].
+    /// Decodes the global engine's part of a token.
     ///
     /// # Errors
     /// [`TokenError`] if the token is malformed or does not match this cluster.
     pub fn decode(&self, bytes: &[u8]) -> Result<SessionToken, TokenError> {
+        Ok(self.decode_all(bytes)?.remove(&None).unwrap_or_default())
+    }
+
+    /// Decodes the output of [`Self::encode_all`]. Engines without any state are omitted.
+    ///
+    /// # Errors
+    /// [`TokenError`] if the token is malformed or does not match this cluster.
+    pub fn decode_all(&self, bytes: &[u8]) -> Result<EngineTokens, TokenError> {
         let (content, checksum) = bytes
             .split_last_chunk::<TAG_BYTES>()
             .ok_or(TokenError::Malformed)?;
@@ -114,21 +161,30 @@ impl TokenCodec {
 }
 
 /// Decodes the epoch and the entries. Returns `None` if they are malformed.
-fn decode_content(content: &[u8]) -> Option<SessionToken> {
+fn decode_content(content: &[u8]) -> Option<EngineTokens> {
     let (epoch, mut entries) = content.split_first_chunk()?;
-    let mut token = SessionToken::default();
-    token.epoch = u32::from_be_bytes(*epoch).into();
-    for _ in 0..ENTRIES_MAX {
-        if entries.is_empty() {
-            break;
-        }
+    let mut tokens = EngineTokens::new();
+    tokens.entry(None).or_default().epoch = u32::from_be_bytes(*epoch).into();
+    while !entries.is_empty() {
         let (name, rest) = entries.split_at(entries.iter().position(|byte| *byte == 0)?);
-        let region: RegionId = std::str::from_utf8(name).ok()?.parse().ok()?;
-        let (timestamp, rest) = rest[1..].split_first_chunk()?;
-        token.observe(region, Hlc(u64::from_be_bytes(*timestamp)));
+        let (value, rest) = rest[1..].split_first_chunk()?;
+        let (name, value) = (std::str::from_utf8(name).ok()?, u64::from_be_bytes(*value));
+        let (engine, region) = match name.split_once('/') {
+            Some((created, region)) => (Some(Epoch(created.parse().ok()?)), region),
+            None => (None, name),
+        };
+        let token = tokens.entry(engine).or_default();
+        match (engine, region) {
+            (Some(_), "") => token.epoch = value,
+            _ => token.observe(region.parse::<RegionId>().ok()?, Hlc(value)),
+        }
+        if token.iter().count() > ENTRIES_MAX || tokens.len() > ENGINES_MAX {
+            return None;
+        }
         entries = rest;
     }
-    entries.is_empty().then_some(token)
+    tokens.retain(|_, token| !token.is_empty());
+    Some(tokens)
 }
 
 #[cfg(test)]
@@ -159,6 +215,26 @@ mod tests {
         assert_eq!(codec.decode(&bytes), Ok(token()));
         let empty = SessionToken::default();
         assert_eq!(codec.decode(&codec.encode(&empty)), Ok(empty));
+    }
+
+    #[test]
+    fn token_of_all_placements_round_trips_and_fits_in_a_header() {
+        let codec = codec("test");
+        let placements = |count| (100..).take(count).map(|created| (Some(Epoch(created)), token()));
+        let mut tokens: EngineTokens = placements(PLACEMENTS_MAX).collect();
+        assert_eq!(
+            codec.decode(&codec.encode_all(&tokens)),
+            Ok(SessionToken::default())
+        );
+        tokens.insert(None, token());
+        let bytes = codec.encode_all(&tokens);
+        assert!(bytes.len() < 1024);
+        assert_eq!(codec.decode_all(&bytes), Ok(tokens));
+        let too_many: EngineTokens = placements(ENGINES_MAX).collect();
+        assert_eq!(
+            codec.decode_all(&codec.encode_all(&too_many)),
+            Err(TokenError::Malformed)
+        );
     }
 
     #[test]

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::digest::DigestSum;
 use crate::model::hlc::WallTime;
-use crate::model::ids::PartitionId;
+use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::wire::codec::{self, DecodeError};
 
@@ -300,6 +300,8 @@ pub struct StoredJoin {
     pub at: WallTime,
     /// In a multi-node region, the encoded Raft applied state to store when the join completes.
     pub applied: Option<Bytes>,
+    /// The local region. The source has more of its changes only if it has lost data.
+    pub region: RegionId,
 }
 
 #[must_use]

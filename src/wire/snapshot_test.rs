@@ -34,8 +34,12 @@ fn golden_bytes() {
     let join = StoredJoin {
         at: WallTime::from_micros(300),
         applied: Some(Bytes::from_static(b"applied")),
+        region: "eu".parse().unwrap(),
     };
-    assert_eq!(HEXLOWER.encode(&encode_join(&join)), "01fb2c0101076170706c696564");
+    assert_eq!(
+        HEXLOWER.encode(&encode_join(&join)),
+        "01fb2c0101076170706c696564026575"
+    );
     assert_eq!(decode_join(&encode_join(&join)), Ok(join));
 }
 

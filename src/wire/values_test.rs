@@ -19,6 +19,7 @@ fn partition_state() -> PartitionState {
         timestamps: [("eu".parse().unwrap(), Hlc(5))].into(),
         log_bytes: 1000,
         losing_versions_written: 2,
+        lost_incarnation: None,
         tombstones: crate::model::rows::TombstoneTally { count: 1, bytes: 70 },
         unlogged: Unlogged::default(),
         search_indexes: Default::default(),

@@ -10,6 +10,8 @@ async fn region_recovers_from_the_loss_of_two_of_three_nodes() {
     let run = |arguments: &[&str]| atoll(&[arguments, &["--endpoint", &nodes[0].url()]].concat());
     wait_until_writable(&nodes[0]).await;
     nodes[0].put("kept", "value").await;
+    let counter = "/v1/data/shop/bounded_counters/stock";
+    nodes[0].call("PUT", counter, r#"{"value": 1}"#).await.expect(204);
     cluster.converged().await;
     let recover = ["node", "recover", "us-east-2", "us-east-3"];
     run(&recover).expect(1).expect_stderr(&["us-east-2 is reachable"]);
@@ -38,6 +40,13 @@ async fn region_recovers_from_the_loss_of_two_of_three_nodes() {
     wait_until_writable(&nodes[0]).await;
     assert_eq!(nodes[0].get("kept").await.unwrap(), b"value");
     run(&["verify"]).expect(0).expect_stderr(&["0 lost, 0 unknown"]);
+    // The lost nodes may have sold the last unit.
+    wait_until("the rights are frozen", async || {
+        let response = nodes[0].call("POST", counter, r#"{"add": -1}"#).await;
+        let body = String::from_utf8_lossy(&response.body).into_owned();
+        check(body.contains("bounded-counter reclaim"), body)
+    })
+    .await;
 
     nodes[2].spawn(&[]);
     for node in &nodes[1..] {

@@ -25,7 +25,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 # These pages start their own clusters, on addresses from regions.toml.
 RUNBOOKS = ["docs/operations/disaster-recovery.md"]
-TUTORIALS = ["README.md", "docs/getting-started.md", "docs/guides/change-feeds.md", *RUNBOOKS]
+TUTORIALS = ["README.md", "docs/getting-started.md", "docs/guides/change-feeds.md", "docs/guides/merge-handlers.md", "docs/guides/placement.md", *RUNBOOKS]
 # The metrics of backups, sinks and consumers have samples only if these tables exist.
 DESTINATIONS = """
 [[backup]]
@@ -63,7 +63,8 @@ Every node serves `GET /metrics` in the Prometheus text and OpenMetrics formats.
 In addition to the labels below, nodes add `region` and `node` to every metric, so scrape with
 `honor_labels: true`. Counters reset when the process restarts. A histogram `X` consists of the
 series `X_bucket`, `X_sum` and `X_count`. A deprecated metric is announced in the changelog and
-remains available for one release alongside its replacement.
+remains available for one release alongside its replacement. Samples from the engine of a
+[placement](../operations/placements.md#monitoring) also have a `placement` label.
 
 | Metric | Type | Labels | Description |
 |---|---|---|---|
@@ -220,6 +221,8 @@ def metric_rows(cluster):
             if not samples:
                 missing.append(name)
             labels = set(re.findall(r'(\w+)="[^"]*"', " ".join(samples))) - {"region", "node"}
+            if not name.startswith("atoll_placement_"):
+                labels.discard("placement")
             labels = ", ".join(f"`{label}`" for label in sorted(labels))
             description = descriptions[name].replace("|", r"\|")
             rows += f"| `{name}` | {kind} | {labels} | {description} |\n"
@@ -230,6 +233,13 @@ def metric_rows(cluster):
 
 def reference_pages(atoll):
     with running_cluster(atoll, DESTINATIONS) as cluster:
+        # The placement metrics need one placement that the node hosts and one that it proxies.
+        for command in (
+            "placement create us us-east", "placement create eu eu-west",
+            "namespace put placed --placement eu", "keys placed",
+        ):
+            arguments = [*command.split(), f"--timeout-ms={REQUEST_TIMEOUT_MS}", "--endpoint", cluster.endpoints[0]]
+            subprocess.run([atoll, *arguments], env={}, stdout=subprocess.DEVNULL, check=True)
         metrics = metric_rows(cluster)
     return {
         "docs/reference/cli.md": NOTICE + CLI_INTRO + command_help(atoll),

@@ -73,8 +73,9 @@ def command(*arguments, **environment):
     return result.stdout
 
 
-def client(url, attempts):
-    """Returns an S3 client that tries each request at most `attempts` times."""
+def client(url, attempts, key=None):
+    """Returns an S3 client that tries each request at most `attempts` times. `key` is `ID.SECRET`."""
+    key_id, secret = key.split(".", 1) if key else (None, None)
     config = Config(
         signature_version="s3v4",
         s3={"addressing_style": "path"},
@@ -83,7 +84,7 @@ def client(url, attempts):
         read_timeout=60,
         max_pool_connections=32,
     )
-    return boto3.client("s3", endpoint_url=url, config=config)
+    return boto3.client("s3", endpoint_url=url, config=config, aws_access_key_id=key_id, aws_secret_access_key=secret)
 
 
 class Node:
@@ -96,12 +97,15 @@ class Node:
         self.data = directory / self.name
         self.log = directory / f"{self.name}.log"
         self.process = None
+        # Headers for all requests to the native API.
+        self.headers = {}
         self.s3 = client(self.s3_url, attempts=10)
         # Client without retries, for callers that track the outcome of each request.
         self.s3_once = client(self.s3_url, attempts=1)
 
-    def get(self, path):
-        with urllib.request.urlopen(self.url + path, timeout=10) as response:
+    def get(self, path, headers=None):
+        request = urllib.request.Request(self.url + path, headers=self.headers | (headers or {}))
+        with urllib.request.urlopen(request, timeout=10) as response:
             return json.load(response)
 
     def is_ready(self):
@@ -127,6 +131,10 @@ class Cluster:
         self.name, self.partitions, self.regions = "drill-objects", 16, regions
         # Additional TOML tables for regions.toml.
         self.tables = ""
+        # The contents of the `objects` table.
+        self.objects = f"garbage_grace_ms = {GARBAGE_GRACE_MS}"
+        # The hubs of each spoke.
+        self.hubs = {}
         self.atoll, self.directory = atoll, directory
         self.config, self.certificates = directory / "regions.toml", directory / "certs"
         numbers = list(itertools.product(regions, range(1, nodes + 1)))
@@ -145,9 +153,11 @@ class Cluster:
 
     def write_config(self):
         text = f'cluster = "{self.name}"\npartitions = {self.partitions}\nhttp = {{ drain_ms = 0 }}\n'
-        text += f"objects = {{ garbage_grace_ms = {GARBAGE_GRACE_MS} }}\n"
+        text += f"objects = {{ {self.objects} }}\n"
         for region in self.regions:
             text += f'\n[[region]]\nid = "{region}"\n'
+            if region in self.hubs:
+                text += f"hubs = {json.dumps(self.hubs[region])}\n"
             for node in self.nodes_of(region):
                 text += f'[[region.node]]\nid = "{node.name}"\nhttp = "127.0.0.1:{node.port}"\nquic = "127.0.0.1:{node.port}"\n'
                 text += f's3 = "127.0.0.1:{node.port + 1}"\n'
@@ -181,9 +191,9 @@ class Cluster:
             for path in link["paths"]:
                 self.peers[link["from"]] += ["--peer", f"{path['node']}={path['listen']}"]
 
-    def start_node(self, node):
+    def start_node(self, node, *options):
         arguments = ["serve", "--config", self.config, "--region", node.region, "--node", node.name]
-        arguments += ["--data", node.data, "--certs", self.certificates, *self.peers[node.region]]
+        arguments += ["--data", node.data, "--certs", self.certificates, *self.peers[node.region], *options]
         with open(node.log, "ab") as log:
             node.process = subprocess.Popen([self.atoll, *arguments], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
@@ -226,7 +236,7 @@ class Cluster:
                 raise Failed(f"{node.name} is still running {TIMEOUT_SECONDS} s after SIGTERM") from None
             if status:
                 raise Failed(f"{node.name} exited with status {status} after SIGTERM")
-        verify = ("verify", "--json", "--strict", "--garbage-grace-ms", GARBAGE_GRACE_MS)
+        verify = ("verify", "--json", "--strict", "--garbage-grace-ms", GARBAGE_GRACE_MS, "--config", self.config)
         return [json.loads(self.run(*verify, "--data", node.data)) for node in self.nodes]
 
     def chunk_mib(self):

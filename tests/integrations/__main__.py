@@ -5,29 +5,59 @@ import sys
 
 import backups
 import console
+import encryption
+import placement
+from access_logs import access_logs
 from clients import clients
+from dns_routing import dns
 from feed import feed
+from handlers import handlers
+from hubs import hubs
 from notifications import notifications
+from object_lock import locked_backups, object_lock
 from runner import run_all
 from search import search
+from placement_operations import placement_operations
+from secondaries import secondaries
 from shop import shop
+from sse import sse
 from sso import sso
+from tickets import tickets
 
 CASES = {
     "point-in-time": backups.point_in_time,
     "live-restore": backups.live_restore,
     "crashes": backups.crashes,
     "faults": backups.faults,
+    "encryption": encryption.encryption,
+    "encryption-vault": encryption.vault,
     "feed": feed,
     "notifications": notifications,
+    "access-logs": access_logs,
     "console-demo": console.demo,
     "console-pages": console.pages,
     "console-security": console.security,
     "console-nodes": console.nodes,
+    "console-routing": console.routing,
+    "console-placements": console.placements,
     "sso": sso,
+    "sse": sse,
     "clients": clients,
     "search": search,
+    "dns": dns,
+    "hubs": hubs,
+    "tickets": tickets,
     "shop": shop,
+    "object-lock": object_lock,
+    "locked-backups": locked_backups,
+    "handlers": handlers,
+    "placement-operations": placement_operations,
+    "secondaries": secondaries,
+    "placement": placement.placement,
+    "placement-membership": placement.membership,
+    "placement-redirect": placement.redirect,
+    "placement-nodes": placement.nodes,
+    "placement-hubs": placement.hubs,
 }
 
 # Exit status that scripts/lib.sh reports as a skipped step.

@@ -16,7 +16,7 @@ import threading
 import time
 from pathlib import Path
 
-from atoll_client import AtollError, Checkpoint, Client, OutcomeUnknown, Write
+from atoll_client import AtollError, Checkpoint, Client, MergeFailed, OutcomeUnknown, Write
 
 CALL_SECONDS = 120
 
@@ -77,6 +77,8 @@ class PythonDriver(Driver):
             raise CallFailed(
                 code="outcome_unknown", region=error.region, key=error.idempotency_key
             ) from error
+        except MergeFailed as error:
+            raise CallFailed(code=error.reason) from error
         except AtollError as error:
             raise CallFailed(code=getattr(error, "code", "unreachable")) from error
         except ValueError as error:
@@ -94,6 +96,8 @@ class PythonDriver(Driver):
                 return [result.value for result in self.wait(results)]
             case "concurrently":
                 return len(self.wait(self.gather(namespace.write, [write(*parts) for parts in arguments])))
+            case "merged_by":
+                return self.wait(namespace.get(*arguments)).merged_by
             case "resolve":
                 return self.wait(
                     namespace.resolve(
@@ -146,6 +150,8 @@ class PythonDriver(Driver):
 
 CONVERSIONS = {
     "get": lambda found: [found.value, found.etag, found.content_type, len(found.siblings)],
+    "get_siblings": lambda found: len(found.siblings),
+    "bounded_counter": lambda found: found.value,
     "counter": lambda found: found.value,
     "flag": lambda found: found.value,
     "field": lambda found: [found.value, found.etag],
@@ -155,6 +161,8 @@ CONVERSIONS = {
 
 
 def write(constructor, key, value, options=None):
+    if constructor == "create_bounded":
+        return Write.create_bounded(key, *value)
     result = getattr(Write, constructor)(key, value.encode("latin-1") if constructor == "put" else value)
     for name, arguments in (options or {}).items():
         result = getattr(result, name)(*arguments)
@@ -170,11 +178,11 @@ class Proxy(socketserver.ThreadingTCPServer):
 
     daemon_threads, request_queue_size = True, 256
 
-    def __init__(self, node, tls=None):
-        super().__init__(("127.0.0.1", 0), None)
+    def __init__(self, node, tls=None, host="127.0.0.1"):
+        super().__init__((host, 0), None)
         if tls:
             self.socket = tls.wrap_socket(self.socket, server_side=True)
-        self.node, self.url = node, f"{'https' if tls else 'http'}://127.0.0.1:{self.server_address[1]}"
+        self.node, self.url = node, f"{'https' if tls else 'http'}://{host}:{self.server_address[1]}"
         self.delay, self.writes, self.is_frozen, self.on_write = 0, 0, False, lambda: None
         threading.Thread(target=self.serve_forever, args=[0.05], daemon=True).start()
 

@@ -142,6 +142,34 @@ def conditional_batches(run):
 
 
 @scenario
+def bounded_counters(run):
+    client = run.client()
+    fails("not_found", client.write, ["add_bounded", "k", -1])
+    client.write(["create_bounded", "k", [7, -2]])
+    fails("conflict", client.write, ["create_bounded", "k", [1, 0]])
+    for _ in range(2):
+        equal(client.write(["add_bounded", "k", -9], region=WEST, key="order"), [-2])
+    fails("sold_out", client.write, ["put", "k", "order"], ["add_bounded", "k", -1])
+    equal([client.bounded_counter("k"), client.get("k"), client.keys("bounded_counter", "")], [-2, None, ["k"]])
+    client.watch("snapshot", until_caught_up=True)
+    equal([event for event in iter(client.next_event, None) if isinstance(event, list)], [["put", "k", None, -2]])
+    client.write(["delete", "bounded_counter", "k"])
+    equal(client.bounded_counter("k"), None)
+
+
+@scenario
+def merge_handlers(run):
+    client, sibling = run.client(), {"context": ["-"]}
+    client.configure({"conflict_policy": "custom:max"})
+    for value in "21":
+        client.write(["put", "k", value, sibling])
+    equal([client.get("k")[0], client.merged_by("k"), client.get_siblings("k")], ["2", "max", 2])
+    client.write(["put", "k", "x", sibling])
+    fails("invalid_input", client.get, "k")
+    equal([client.resolve("k"), client.merged_by("k"), client.get_siblings("absent")], ["12x", None, None])
+
+
+@scenario
 def pagination(run):
     client, names = run.client(), [f"{{a}} +{number:04}" for number in range(1200)]
     for part in names[:600], names[600:]:
@@ -209,6 +237,38 @@ def lost_responses(run):
     fails("outcome_unknown", run.client(proxies, timeout=3).write, ["put", "lock", "", {"if_absent": []}])
     run.client(proxies).write(["put", "plain", ""])
     equal(proxies[1].writes + proxies[2].writes, 1)
+
+
+@scenario
+def global_name(run):
+    """okhttp#9218 and TykTechnologies/tyk#1485: busy connections ignored a DNS change."""
+    east, west, _ = run.cluster.nodes
+    # Like a DNS change, replacing the proxy's node affects only new connections.
+    name = run.proxies()[0]
+    client, increment = run.client([name]), ["increment", "k", 1]
+
+    def lose_response_and_move(node):
+        name.node, name.on_write = node, lambda: None
+        return b""
+
+    client.write(increment)
+    name.on_write = partial(lose_response_and_move, west)
+    error = fails("outcome_unknown", client.write, increment)
+    equal(error.region, EAST)
+    client.write(increment)
+
+    def repeat():
+        # Keeps the connection to the previous region busy.
+        client.get("other")
+        with contextlib.suppress(CallFailed):
+            return client.write(increment, region=EAST, key=error.key)
+
+    name.node = east
+    until("the client follows the name back", repeat, seconds=30)
+    name.on_write = partial(lose_response_and_move, west)
+    client.write(["put", "plain", ""])
+    run.settle()
+    equal(client.counter("k", region=WEST), 3)
 
 
 @scenario
@@ -329,6 +389,31 @@ def region_killed_at_local_quorum(run):
 @scenario
 def region_killed_at_global_quorum(run):
     kill_region_in_mid_run(run, "global_quorum")
+
+
+@scenario
+def placement_redirects(run):
+    """adobe/fetch#447: credentials followed a redirect. boto/botocore#1708: a redirect was cached forever."""
+    cli(run.east, "placement", "create", "private", WEST, "--transit", "redirect", "--partitions", 4)
+    west = run.cluster.nodes[1]
+    cli(west, "namespace", "put", run.namespace, "--placement", "private")
+    proxies = run.proxies()
+    client = run.client(proxies)
+    equal([client.write(["increment", "n", 1]) for _ in range(3)], [[1], [2], [3]])
+    # The Location header would bypass the proxies.
+    equal([proxy.writes for proxy in proxies], [1, 3, 0])
+    watcher = run.client()
+    watcher.watch("snapshot")
+    changes_until(watcher, "n")
+    fails("outside_placement", run.client([run.east]).counter, "n")
+    fails("outside_placement", client.counter, "n", region=EAST)
+
+    cli(west, "namespace", "drop", run.namespace, "--yes")
+    cli(west, "namespace", "put", run.namespace, "--placement", "global")
+    cli(west, "placement", "delete", "private")
+    cli(west, "placement", "create", "moved", SOUTH, "--transit", "redirect", "--partitions", 4)
+    cli(run.cluster.nodes[2], "namespace", "put", run.namespace, "--placement", "moved")
+    equal(client.write(["increment", "n", 1]), [1])
 
 
 def check_documentation(cluster, examples):

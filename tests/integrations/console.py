@@ -12,7 +12,7 @@ from urllib.parse import quote, urlencode
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect, sync_playwright
 
-from cluster import FIRST_PORT, LAST_PORT, REGIONS, Cluster, Skipped, until
+from cluster import FIRST_PORT, LAST_PORT, REGIONS, Cluster, Skipped, free_ports, until
 from harness import MIB, case, check, request, table
 from sso import Mock, restart, rule
 
@@ -53,7 +53,8 @@ class Console:
         self.click(button, within=within)
         dialog = self.page.wait_for_selector("dialog")
         for name, value in values.items():
-            self.page.locator(f"dialog [name={name}]").fill(value)
+            control = self.page.locator(f"dialog [name={name}]")
+            (control.select_option if control.locator("option").count() else control.fill)(value)
         self.page.locator("dialog .primary").click()
         dialog.wait_for_element_state("hidden")
 
@@ -99,10 +100,10 @@ class Console:
         check(not self.errors, "\n  ".join(self.errors))
 
 
-def start_dev(sandbox, tables=""):
+def start_dev(sandbox, tables="", hubs=None):
     """Runs `atoll dev`, and returns its first node and a console at the URL that it prints."""
     cluster = Cluster(sandbox.options.atoll, 1, sandbox.directory, REGIONS, random.randrange(FIRST_PORT, LAST_PORT - 1000))
-    cluster.name, cluster.tables = "demo", tables
+    cluster.name, cluster.tables, cluster.hubs = "demo", tables, hubs or {}
     cluster.write_config()
     process = sandbox.spawn(cluster.atoll, "dev", "--config", cluster.config, "--data", sandbox.directory / "data")
     for node in cluster.nodes:
@@ -161,6 +162,15 @@ def pages(sandbox):
         console.submit(button, console.region("eu-west"), **values)
         console.shows(expected, console.region("us-east"))
     console.audit("map")
+    console.open("records", namespace="shop", tab="bounded_counters", key="tickets")
+    console.submit("Create", console.region("eu-west"), value="9000", floor="-3")
+    console.shows("Rights in ap-south", console.region("us-east"))
+    console.submit("Add", console.region("us-east"), amount="-7766")
+    console.shows("1,234", console.region("ap-south"))
+    console.audit("bounded-counter")
+    console.open("records", namespace="shop", tab="bounded_counters")
+    console.shows("tickets", console.page.locator("table"))
+    console.audit("bounded-counters")
     console.open("records", namespace="shop", tab="changes")
     console.shows("Live")
     request(node, "PUT", f"/v1/data/shop/registers/{quote(HOSTILE)}", "v").close()
@@ -173,6 +183,19 @@ def pages(sandbox):
     for setting, result in (("Enable versioning", "Suspend versioning"), ("Enable search", "Disable search")):
         console.click(setting)
         console.shows(result)
+    console.submit("Enable logging", target="photos", prefix="logs/", date="Event time")
+    console.shows("Requests are logged to")
+    console.click("Disable logging")
+    console.shows("Enable logging")
+    console.submit("Enable Object Lock", mode="GOVERNANCE", days="2", confirmation="photos")
+    console.shows("governance retention for 2 days")
+    node.s3.put_object(Bucket="photos", Key="locked.txt", Body=b"text")
+    console.open("buckets", bucket="photos", key="locked.txt")
+    console.submit("Set retention", date="2099-01-01", confirmation="locked.txt")
+    console.shows("2099-01-01 00:00:00 UTC")
+    console.click("Place legal hold")
+    console.shows("Release hold")
+    console.open("buckets", bucket="photos")
     console.click("Lifecycle", "link")
     console.submit("Add rule", id="logs", prefix="logs/", Expiration="30", confirmation="photos")
     console.open("buckets", bucket="photos", prefix="2027/")
@@ -291,3 +314,74 @@ def nodes(sandbox):
     console.shows("Unreachable", remote)
     console.finish()
     return "signed in through a provider, drained a node in another region, and saw a node fail"
+
+
+@case
+def placements(sandbox):
+    node, console = start_dev(sandbox)
+    console.click("Placements", "link")
+    console.submit("Create placement", placement="eu", regions="eu-west")
+    console.submit("Add region", region="ap-south")
+    expect(console.page.locator("main .badge.good")).to_have_count(2, timeout=120_000)
+    console.click("Buckets", "link")
+    console.submit("Create bucket", bucket="scans", placement="eu")
+    console.upload({"scan.txt": b"private"}, "text/plain")
+    check(node.s3.get_bucket_location(Bucket="scans")["LocationConstraint"] == "eu", "the bucket is not in the placement")
+    console.click("Records", "link")
+    console.submit("Create namespace", namespace="patients", placement="eu")
+    console.open("records", namespace="patients", key="ann")
+    console.submit("Write", console.region("eu-west"), value="private")
+    console.shows("private", console.region("ap-south"))
+    for name, params, expected in (
+        ("buckets", {}, re.compile(r"scans\s*eu")),
+        ("records", {}, re.compile(r"patients\s*eu")),
+        ("overview", {}, "Converged"),
+        ("conflicts", {"placement": "eu"}, "No conflicts"),
+        ("jobs", {"placement": "eu", "tab": "backups"}, "No backups"),
+        ("placements", {}, "2 namespaces"),
+    ):
+        console.open(name, **params)
+        console.shows(expected)
+        console.audit(f"placed-{name}")
+    console.submit("Remove", console.page.locator("tr[data-key=ap-south]"), confirmation="ap-south")
+    expect(console.page.locator("tr[data-key=ap-south]")).to_have_count(0, timeout=120_000)
+    console.submit("Edit", transit="redirect")
+    for name, params in ("records", {"namespace": "patients"}), ("buckets", {"bucket": "scans"}):
+        console.open(name, **params)
+        console.shows("forbids transit")
+    # The policy is expected to block the redirect of the S3 request.
+    console.errors = [error for error in console.errors if "connect-src 'self'" not in error]
+    console.finish()
+    return "created and changed a placement, and used its bucket and namespace from another region"
+
+
+@case
+def routing(sandbox):
+    listen, status, stopped = (f"127.0.0.1:{port}" for port in free_ports(3, LAST_PORT - 500))
+    tables = '\n[dns]\nzone = "atoll.example.org"\n' + "".join(table("dns.region", id=region) for region in REGIONS)
+    for number, address in enumerate((status, stopped), 1):
+        tables += table("dns.server", name=f"ns{number}.example.org", status=address)
+    _, console = start_dev(sandbox, tables, hubs={REGIONS[2]: REGIONS[:2]})
+    expect(console.page.locator(".tree .edge")).to_have_count(3)
+    expect(console.page.locator(".tree .fallback")).to_have_count(1)
+    console.audit("hubs")
+    config = sandbox.directory / "regions.toml"
+    sandbox.spawn(sandbox.options.atoll, "dns", "serve", "--config", config, "--listen", listen, "--status-listen", status)
+    console.click("Regions", "link")
+    console.shows("0 responses")
+    console.shows("ns2.example.org: cannot reach")
+    console.submit("Drain clients", confirmation=REGIONS[0])
+    console.shows("Drained")
+    console.audit("routing")
+    console.click("Resume routing")
+    expect(console.page.get_by_role("button", name="Drain clients")).to_have_count(3)
+    card = console.page.locator(f"div[data-key={REGIONS[0]}]")
+    console.submit("Demote", card)
+    console.shows("Does not take over automatically", card)
+    console.submit("Edit forwarding", card, primary=REGIONS[1], takeover_after_ms="30000")
+    console.shows(f"Forwards writes to {REGIONS[1]}. Takes over after", card)
+    console.audit("secondary")
+    console.submit("Promote", card)
+    console.shows("Demote", card)
+    console.finish()
+    return "drew the hubs, changed a role, and drained a region while one name server was down"

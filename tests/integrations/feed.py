@@ -14,13 +14,14 @@ from workload import Load, read_records, write_batch
 class Consumer:
     """Applies a feed to `replica`. Takes one snapshot, and then only resumes from its cursor."""
 
-    def __init__(self):
+    def __init__(self, namespace="shop"):
+        self.namespace = namespace
         self.replica, self.cursor, self.events, self.conflicts = {}, None, 0, 0
 
     def read(self, node, count=None):
         """Applies `count` events and disconnects between checkpoints. By default, catches up."""
         goal = count and self.events + count
-        path = f"/v1/data/shop/changes?from=snapshot&heartbeat_ms=1000&follow={'true' if count else 'false'}"
+        path = f"/v1/data/{self.namespace}/changes?from=snapshot&heartbeat_ms=1000&follow={'true' if count else 'false'}"
         deadline = time.monotonic() + TIMEOUT_SECONDS
 
         def stream():

@@ -29,8 +29,8 @@ class Sandbox(contextlib.ExitStack):
         self.options, self.clusters = options, []
         self.directory = Path(tempfile.mkdtemp(prefix="atoll-integration-"))
 
-    def cluster(self, name, tables="", regions=REGIONS[:1], nodes=1, partitions=16, over_relay=False):
-        """Starts a cluster, by default with a single node."""
+    def cluster(self, name, tables="", regions=REGIONS[:1], nodes=1, partitions=16, over_relay=False, prepare=None):
+        """Starts a cluster, by default with a single node. `prepare` can modify it first."""
         note(f"starting cluster {name}")
         (self.directory / name).mkdir()
         # A random port range allows concurrent runs.
@@ -39,6 +39,8 @@ class Sandbox(contextlib.ExitStack):
         cluster.name, cluster.partitions, cluster.tables = name, partitions, tables
         self.clusters.append(cluster)
         self.callback(cluster.kill_all)
+        if prepare:
+            prepare(cluster)
         cluster.start(over_relay)
         return cluster
 
@@ -103,7 +105,7 @@ def table(kind, **fields):
 def request(node, method, path, body=None, headers=None):
     """Returns the open response. Raises OSError for a retryable failure, and otherwise Failed."""
     data = None if body is None else json.dumps(body).encode()
-    headers = {"Content-Type": "application/json", **(headers or {})}
+    headers = {"Content-Type": "application/json", **getattr(node, "headers", {}), **(headers or {})}
     try:
         return urllib.request.urlopen(urllib.request.Request(node.url + path, data, headers, method=method), timeout=60)
     except urllib.error.HTTPError as error:

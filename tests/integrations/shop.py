@@ -42,16 +42,21 @@ def shop(sandbox):
     check("Island Goods" in web.get("/").text, "the page is missing")
     cluster.converge()
     east, west, south = REGIONS
+    rights = "/v1/data/island-shop/bounded_counters/%7Bshop%7D:stock:coconut/rights"
+    until("each region has a share of the stock", lambda: len(cluster.nodes[-1].get(rights)["rights"]) == 3)
+    share = cluster.nodes[-1].get(rights)["rights"][south]
     post(f"/{south}/links/pause")
-    for region, orders in {east: 12, south: 10}.items():
+    for region, orders in {east: 20 - share, south: share}.items():
         for number in range(orders):
             post(f"/{region}/shoppers/ann/add/coconut")
             for _ in range(2):
                 post(f"/{region}/shoppers/ann/checkout/{region}-{number}")
-        post(f"/{region}/shoppers/ann/add/parasol")
+        post(f"/{region}/shoppers/ann/add/coconut")
+        check("unreachable" in web.post(f"/{region}/shoppers/ann/checkout/extra").text, f"{region} oversold")
         check(shows(region, orders, 1) and has_image(region), f"{region} is wrong during the partition")
-    until(f"{west} has only the orders of {east}", partial(shows, west, 12, 1))
+    until(f"{west} has only the orders of {east}", partial(shows, west, 20 - share, 1))
     post(f"/{south}/links/resume")
     for region in REGIONS:
-        until(f"{region} has all orders", partial(shows, region, 22, 2))
-    return "22 orders from both sides of a partition merged, with exact stock"
+        until(f"{region} has all orders", partial(shows, region, 20, 2))
+    check("not enough" in web.post(f"/{west}/shoppers/ann/checkout/extra").text, "the stock is not sold out")
+    return "20 orders from both sides of a partition merged, with exact stock"

@@ -37,9 +37,11 @@ def object_state(key, body, etag, metadata):
     return {("object", key, ""): (hashlib.sha256(body).hexdigest()[:16], etag, metadata)}
 
 
-def put_object(node, bucket, key, size):
+def put_object(node, bucket, key, size, marker=b""):
     """Uploads random data, in two parts if it exceeds 5 MiB. Returns the state of the object."""
-    s3, body, target, metadata = node.s3, os.urandom(size), {"Bucket": bucket, "Key": key}, {"writer": node.name}
+    # The marker recurs, so that every chunk contains it.
+    body = b"".join(marker + os.urandom(4096) for _ in range(0, size, 4096))[:size]
+    s3, target, metadata = node.s3, {"Bucket": bucket, "Key": key}, {"writer": node.name}
     if size <= 5 * MIB:
         response = s3.put_object(**target, Body=body, Metadata=metadata)
     else:

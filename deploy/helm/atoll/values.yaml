@@ -21,6 +21,13 @@ regions:
     nodes: 3
     # Voting replicas per partition: 1, 3, 5 or 7. Default: 3, or the node count if lower.
     # replicationFactor: 3
+    # Initial role. Change it later with `atoll region promote` and `demote`. `primary` and
+    # `takeoverAfterMs` are optional, and apply only to a secondary.
+    # role: secondary
+    # primary: eu-west
+    # takeoverAfterMs: 10000
+    # Makes the region a spoke, which connects only to these regions, in order of preference.
+    # hubs: [eu-west, ap-south]
     # Set to false if another release deploys this region.
     # here: true
     # Host name that peers use to reach a node. {node} expands to the node ID. Defaults to the
@@ -51,7 +58,7 @@ https:
 trustedProxies: []
 
 # Additional TOML to append to regions.toml: [replication], [clock], [storage], [http], [health],
-# [auth], [audit], [objects], [[backup]] or [[sink]].
+# [auth], [audit], [objects], [dns], [[backup]] or [[sink]].
 options: ""
 
 # Additional volumes and mounts for every node, such as a Secret with the keys and credentials of
@@ -106,6 +113,13 @@ service:
   type: ClusterIP
   # For NodePort and LoadBalancer: Local preserves the source address, and Cluster replaces it.
   externalTrafficPolicy: Cluster
+  annotations: {}
+
+# Name servers for the [dns] table in `options`. See docs/operations/dns.md.
+dns:
+  enabled: false
+  replicas: 2
+  # Annotations of the LoadBalancer Service for port 53, which needs a static address.
   annotations: {}
 
 # Restricts the HTTP and S3 ports to this release's pods and to `clients`, which must include

@@ -8,7 +8,14 @@ regions:
     host: "{node}.atoll.example.org"
     certificates: atoll-us-east
     nodeSelector: {topology.kubernetes.io/region: us-east-1}
-  - {id: eu-west, nodes: 1, host: "{node}.atoll.example.org"}
+  - id: eu-west
+    nodes: 1
+    host: "{node}.atoll.example.org"
+    role: secondary
+    primary: us-east
+    # Tests formatting: Helm prints large numbers in scientific notation by default.
+    takeoverAfterMs: 3600000
+    hubs: [us-east, "no"]
   # Tests quoting: YAML parses an unquoted `no` as a boolean.
   - {id: "no", nodes: 1, host: "{node}.atoll.example.org", certificates: "1e3"}
   - {id: ap-south, nodes: 3, here: false, host: "{node}.atoll.example.org"}
@@ -27,6 +34,12 @@ options: |
   name = "events"
   url = "https://hooks.example.org/atoll"
   secret_file = "/run/secrets/destinations/webhook.secret"
+
+  [dns]
+  zone = "atoll.example.org"
+  server = [{ name = "ns1.example.org", status = "atoll-dns-status:8053" }]
+  region = [{ id = "us-east", endpoints = ["192.0.2.10:8101"] }]
+dns: {enabled: true}
 extraVolumes:
   - {name: destinations, secret: {secretName: atoll-destinations, defaultMode: 0440}}
 extraVolumeMounts:

@@ -18,7 +18,7 @@ use atoll::model::hlc::Hlc;
 use atoll::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, ReplicaId};
 use atoll::model::lineage::Lineage;
 use atoll::model::partition::{Delivery, delivery};
-use atoll::model::placement::partition_of;
+use atoll::model::partitioning::partition_of;
 use atoll::model::record::RecordId;
 use atoll::model::request::WriteRequest;
 use atoll::model::workspace::{Preparation, Workspace};

@@ -208,6 +208,7 @@ pub(super) fn to_write_request(operation: &Operation) -> WriteRequest {
         operation,
         expires_at: None,
         notifications: Vec::new(),
+        lock_time: atoll::model::hlc::WallTime::default(),
     }
 }
 

@@ -16,10 +16,15 @@ use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::HealthApi;
 
-const LEAVING: &[Parameter] = &[Parameter::Text(
+const LEAVING: Parameter = Parameter::Text(
     "leaving",
     "If set to `404`, a node that is about to shut down returns 404 instead of 503",
-)];
+);
+
+const DRAINED: Parameter = Parameter::Text(
+    "drained",
+    "If set to `503`, the probe also fails while the region is drained from DNS",
+);
 
 const LEAVING_DESCRIPTION: &str = "With `leaving=404`: the node is about to shut down";
 
@@ -37,7 +42,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Checks whether this node can serve requests.",
         Probe(|api, http| Box::pin(probes::probe(api, http, |health| health.ready))),
     )
-    .query(LEAVING)
+    .query(&[LEAVING])
     .responses(200, "The node can serve requests", json::<probes::Health>())
     .responses(
         503,
@@ -51,7 +56,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Checks whether this region should receive traffic.",
         Probe(|api, http| Box::pin(probes::probe(api, http, |health| health.region_serves))),
     )
-    .query(LEAVING)
+    .query(&[LEAVING, DRAINED])
     .responses(200, "The region should receive traffic", json::<probes::Health>())
     .responses(
         503,

@@ -4,6 +4,8 @@
 //! With `leaving=404`, a draining node returns 404 instead of 503. HAProxy lets in-flight requests
 //! finish only on 404 (`http-check disable-on-404`), and aborts them on any other failure status.
 
+use std::collections::BTreeMap;
+
 use axum::http::StatusCode;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -12,10 +14,13 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
 use crate::api::state::HealthApi;
 use crate::api::{redact, responses};
+use crate::catalog::dns_drains::DnsDrain;
 use crate::health::status::HealthView;
 
 /// Query parameter that makes a draining node return 404 instead of 503.
 const LEAVING_BY_404: &str = "leaving=404";
+/// Query parameter that makes a region fail the probe after `atoll dns drain`.
+const DRAINED_BY_503: &str = "drained=503";
 
 /// The health state and the reasons for any degradation.
 #[derive(Debug, Serialize, ToSchema)]
@@ -24,12 +29,16 @@ pub(crate) struct Health {
     state: &'static str,
     /// Reasons why the node is not fully healthy.
     reasons: Vec<String>,
+    /// The DNS state of each region that has ever been drained.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    dns_drains: BTreeMap<String, DnsDrain>,
 }
 
 pub(super) async fn live() -> HttpResult {
     Ok(responses::json(&Health {
         state: "live",
         reasons: Vec::new(),
+        dns_drains: BTreeMap::new(),
     }))
 }
 
@@ -39,11 +48,18 @@ pub(super) async fn probe(
     http: &HttpRequest<'_>,
     passes: fn(&HealthView) -> bool,
 ) -> HttpResult {
-    let health = api.status.health();
-    let mut param = http.target.split(['?', '&']);
+    let mut health = api.status.health();
+    let has_param = |wanted: &str| http.target.split(['?', '&']).any(|param| param == wanted);
+    let drains = &api.namespaces.dns_drains;
+    if has_param(DRAINED_BY_503) && drains.is_drained(api.identity.region) {
+        health.region_serves = false;
+        health
+            .reasons
+            .push("an operator has drained this region from DNS".to_owned());
+    }
     let status = if passes(&health) {
         StatusCode::OK
-    } else if health.is_leaving && param.any(|param| param == LEAVING_BY_404) {
+    } else if health.is_leaving && has_param(LEAVING_BY_404) {
         StatusCode::NOT_FOUND
     } else {
         StatusCode::SERVICE_UNAVAILABLE
@@ -55,6 +71,7 @@ pub(super) async fn probe(
             .iter()
             .map(|reason| redact::health_reason(reason))
             .collect(),
+        dns_drains: drains.all(),
     };
     Ok(responses::json_with_status(status, &body))
 }

@@ -1,25 +1,26 @@
 //! In-process routes between the nodes of `atoll dev`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use crate::api::{ApiService, NativeApi};
 use crate::coordinator::relay::Target;
+use crate::ports::back_reference::BackReference;
 use crate::topology::peer_node::PeerNode;
 
 /// The nodes of a development cluster. They relay requests by function call, so the console can
 /// reach every region while links are paused or cut. Clones share the same nodes.
 #[derive(Clone, Default)]
-pub struct DevCluster(Arc<Mutex<BTreeMap<PeerNode, Weak<NativeApi>>>>);
+pub struct DevCluster(Arc<Mutex<BTreeMap<PeerNode, BackReference<NativeApi>>>>);
 
 impl DevCluster {
     /// Adds a node, both as a target and as a source of relayed requests.
     pub(crate) fn register(&self, service: &ApiService) {
         let api = &service.0.native;
         let relay = &api.data.relay;
-        self.0.lock().insert(relay.local(), Arc::downgrade(api));
+        self.0.lock().insert(relay.local(), BackReference::new(api));
         relay.dev_cluster.get_or_init(|| self.clone());
     }
 

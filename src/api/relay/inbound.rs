@@ -15,10 +15,11 @@ use crate::api::relay::{
     RelayedBy, check_path, decode_headers, encode_headers, request_context, response_context,
 };
 use crate::api::server::Encrypted;
-use crate::api::{Apis, NativeApi, dispatch};
+use crate::api::{Apis, NativeApi, dispatch, placements};
 use crate::auth::relay::RelayCipher;
 use crate::model::limits;
 use crate::peers::request_handler::PeerRequestHandler;
+use crate::ports::link::Stream;
 use crate::topology::peer_node::PeerNode;
 use crate::wire::codec::{self, DecodeError};
 use crate::wire::relay::{RelayOutcome, RelayedRequest, RelayedResponse};
@@ -60,6 +61,10 @@ impl PeerRequestHandler for Apis {
         }
         Ok(encode_response(&RelayOutcome::KeyMismatch))
     }
+
+    async fn serve_proxied(&self, from: PeerNode, sealed: &[u8], stream: Stream) {
+        placements::serve(&self.native, from, sealed, stream).await;
+    }
 }
 
 /// Executes a request as if the client had sent it to this node. `is_over_link` is false for a
@@ -72,8 +77,9 @@ pub(super) async fn execute(
 ) -> RelayedResponse {
     let request =
         into_http(from, relayed).ok_or_else(|| Problem::invalid("the relayed request is malformed"));
+    let request = request.and_then(|request| check_path(request.uri().path()).map(|()| request));
     let response =
-        match request.and_then(|request| check(&api, from, &request, is_over_link).map(|()| request)) {
+        match request.and_then(|request| check_trust(&api, from, &request, is_over_link).map(|()| request)) {
             Ok(request) => {
                 let Ok(response) = Box::pin(dispatch::dispatch(api, request)).await;
                 response
@@ -90,7 +96,7 @@ pub(super) async fn execute(
         .expect("a problem response is small")
 }
 
-fn into_http(from: PeerNode, relayed: RelayedRequest) -> Option<Request> {
+pub(in crate::api) fn into_http(from: PeerNode, relayed: RelayedRequest) -> Option<Request> {
     let builder = Request::builder()
         .method(relayed.method.as_str())
         .uri(relayed.uri);
@@ -107,10 +113,14 @@ fn into_http(from: PeerNode, relayed: RelayedRequest) -> Option<Request> {
     Some(request)
 }
 
-/// Applies the restrictions that are specific to relayed requests.
-fn check(api: &NativeApi, from: PeerNode, request: &Request, is_over_link: bool) -> Result<(), Problem> {
+/// Applies the restrictions that are specific to relayed and proxied requests.
+pub(in crate::api) fn check_trust(
+    api: &NativeApi,
+    from: PeerNode,
+    request: &Request,
+    is_over_link: bool,
+) -> Result<(), Problem> {
     let (path, local) = (request.uri().path(), api.data.relay.local());
-    check_path(path)?;
     let is_cross_region = is_over_link && from.region != local.region;
     if is_cross_region && path == format!("/v1/cluster/links/{}/pause", from.region) {
         let detail = format!(

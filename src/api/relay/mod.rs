@@ -4,7 +4,7 @@
 //! relaying never grants additional access. A request is relayed at most once.
 
 mod dev_cluster;
-mod inbound;
+pub(super) mod inbound;
 mod outbound;
 
 #[cfg(test)]
@@ -15,8 +15,8 @@ use std::sync::{Arc, OnceLock};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 
-use crate::api::headers;
 use crate::api::problem::Problem;
+use crate::api::{NativeApi, headers};
 use crate::coordinator::relay::{RelayRouter, Target};
 use crate::topology::peer_node::PeerNode;
 use crate::wire::relay::RelayedHeaders;
@@ -44,7 +44,7 @@ impl Relay {
         }
     }
 
-    fn local(&self) -> PeerNode {
+    pub(super) fn local(&self) -> PeerNode {
         let identity = &self.router.identity;
         PeerNode {
             region: identity.region,
@@ -56,13 +56,15 @@ impl Relay {
         self.dev_cluster.get().is_some()
     }
 
+    /// Returns the API of a node that runs in this process under `atoll dev`.
+    pub(super) fn dev_node(&self, target: Target) -> Option<Arc<NativeApi>> {
+        self.dev_cluster.get()?.find(target)
+    }
+
     /// Returns whether requests can currently be executed on `target`.
     pub(super) fn can_reach(&self, target: Target) -> bool {
         target.matches(self.local())
-            || self
-                .dev_cluster
-                .get()
-                .is_some_and(|nodes| nodes.find(target).is_some())
+            || self.dev_node(target).is_some()
             || self.router.connection(target).is_ok()
     }
 
@@ -117,7 +119,7 @@ fn response_context(sealed_request: &[u8]) -> [u8; 32] {
     blake3::hash(sealed_request).into()
 }
 
-fn encode_headers(headers: &HeaderMap) -> RelayedHeaders {
+pub(super) fn encode_headers(headers: &HeaderMap) -> RelayedHeaders {
     let pairs = headers.iter();
     pairs
         .map(|(name, value)| (name.to_string(), Bytes::copy_from_slice(value.as_bytes())))
@@ -125,7 +127,7 @@ fn encode_headers(headers: &HeaderMap) -> RelayedHeaders {
 }
 
 /// Decodes the headers whose names satisfy `keep`. Returns `None` if a header is invalid.
-fn decode_headers(pairs: RelayedHeaders, keep: fn(&str) -> bool) -> Option<HeaderMap> {
+pub(super) fn decode_headers(pairs: RelayedHeaders, keep: fn(&str) -> bool) -> Option<HeaderMap> {
     let mut headers = HeaderMap::new();
     for (name, value) in pairs {
         let name = HeaderName::try_from(name).ok()?;

@@ -64,7 +64,7 @@ pub(in crate::api) fn forward<'a>(
         };
         let (routes, queue) = (&api.data.relay, Queue::ForwardedRequests);
         let _permit = admission.try_acquire(queue).ok_or_else(|| queue.exhausted())?;
-        let response = match routes.dev_cluster.get().and_then(|nodes| nodes.find(target)) {
+        let response = match routes.dev_node(target) {
             Some(node) => Some(inbound::execute(node, routes.local(), request, false).await),
             None => exchange(api, target, http, &request).await?,
         };
@@ -116,6 +116,7 @@ async fn exchange(
             RelayOutcome::NotServing => {
                 return Err(target.unreachable("it is starting or shutting down").into());
             }
+            RelayOutcome::Overloaded => return Err(target.unreachable("it is overloaded").into()),
             RelayOutcome::KeyMismatch => {}
         }
     }

@@ -18,13 +18,14 @@ use crate::admission::Admission;
 use crate::api::access::{self, Caller};
 use crate::api::credentials::{Identity, Verified};
 use crate::api::problem::Code;
+use crate::api::relay::RelayedBy;
 use crate::api::s3::body::decode_chunks;
 use crate::api::s3::call::{Authorized, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
 use crate::api::s3::checksums::{BodyHasher, ExpectedDigests, check_length};
 use crate::api::s3::errors::{error, malformed_xml};
 use crate::api::s3::headers::header_text;
 use crate::api::s3::permissions::{AccessAttempt, RequestedOperation, permission, set_upload_values};
-use crate::api::s3::{documents, guard, tags, xml};
+use crate::api::s3::{documents, guard, lock, tags, xml};
 use crate::api::server;
 use crate::auth::audit::Call as AuditedCall;
 use crate::catalog::key_usage::KeyUsage;
@@ -41,7 +42,16 @@ use crate::model::session::Consistency;
 
 /// Operations that can be authorized only after more of the request is parsed. Their handlers call
 /// [`Call::bucket_for`].
-const DEFERRED_AUTHORIZATION: [&str; 4] = ["CopyObject", "DeleteObjects", "PostObject", "PutObjectTagging"];
+const DEFERRED_AUTHORIZATION: [&str; 8] = [
+    "CopyObject",
+    "DeleteObjects",
+    "GetObjectLegalHold",
+    "GetObjectRetention",
+    "PostObject",
+    "PutObjectLegalHold",
+    "PutObjectRetention",
+    "PutObjectTagging",
+];
 
 impl Call {
     /// Returns the session policy of the temporary credentials that signed the request.
@@ -121,6 +131,15 @@ impl Call {
     ) -> Result<RequestContext, S3Error> {
         let namespaces = &self.api.namespaces;
         let mut context = attempt.context(&self.head);
+        if matches!(
+            attempt.operation,
+            "PutObject" | "PostObject" | "CopyObject" | "CreateMultipartUpload"
+        ) {
+            let requested = lock::from_headers(attempt.headers.unwrap_or(&self.head.headers))?;
+            context
+                .values
+                .extend(lock::condition_values(requested, self.now()));
+        }
         let access_request =
             policy::AccessRequest::for_namespace(attempt.permission(), attempt.bucket, attempt.key);
         let is_allowed = |context: &RequestContext| self.allows(caller, &access_request, context);
@@ -133,7 +152,7 @@ impl Call {
             && policies.clone().any(Policy::checks_new_object)
             && let Some(upload) = self.upload_for_policy(attempt, admission).await?
         {
-            set_upload_values(&mut context, &upload);
+            set_upload_values(&mut context, &upload, self.now());
         }
         let has_acls = namespaces.read(attempt.bucket, |config| {
             let bucket = config.bucket.as_ref();
@@ -185,7 +204,7 @@ impl Call {
         upload: &ObjectVersion,
     ) -> Result<(), S3Error> {
         let mut context = bucket.context.clone();
-        set_upload_values(&mut context, upload);
+        set_upload_values(&mut context, upload, self.now());
         self.require(Permission::PutObject, (&bucket.name, Some(key)), &context)
     }
 
@@ -206,6 +225,18 @@ impl Call {
             true => Ok(()),
             false => Err(self.denied(caller, &permission.to_string())),
         }
+    }
+
+    /// Returns whether the caller has an optional permission, without auditing a denial.
+    pub(super) fn may(
+        &self,
+        permission: Permission,
+        (bucket, key): (&Namespace, &Key),
+        context: &RequestContext,
+    ) -> bool {
+        let access_request = policy::AccessRequest::for_namespace(permission, bucket, Some(key.as_str()));
+        self.allows(&self.authorized().caller, &access_request, context)
+            .unwrap_or(false)
     }
 
     /// Builds the error for a denied request, which is normally `AccessDenied`.
@@ -407,6 +438,7 @@ impl Call {
             action,
             session: self.temporary.get().map(|key| key.session.clone()),
             request: self.id.clone(),
+            via: self.head.extensions.get::<RelayedBy>().map(|by| by.0.to_string()),
             ..AuditedCall::default()
         }
     }
@@ -461,8 +493,8 @@ impl S3Access for Access {
         }
         call.trail.lock().audited = audited;
         audit_result?;
-        // Check features before reporting a denial. A policy that requires encryption would
-        // otherwise hide the fact that encryption is unsupported.
+        // Check features before reporting a denial. A policy that requires a feature would
+        // otherwise hide the fact that the feature is unsupported.
         guard::check_features(&call.head.headers)?;
         let authorized = decision?;
         guard::check_subresource(&requested.operation, &call.head)?;

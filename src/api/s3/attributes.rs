@@ -9,6 +9,7 @@ use s3s::{S3Response, S3Result};
 
 use crate::api::s3::call::{Call, key, time, version_id};
 use crate::api::s3::checksums;
+use crate::api::s3::encryption::{Purpose, unlock_for_read};
 use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::reading::check_conditions;
 use crate::api::s3::versions::{require_present, visible_version_id};
@@ -29,8 +30,9 @@ pub(super) async fn get(
     let reading = call.authorize(&reading).await?;
     let id = version_id(input.version_id.as_deref())?;
     let found = call.version(&bucket, &key, id.clone()).await?;
-    let view = require_present(&bucket, found, id.is_some())?;
+    let mut view = require_present(&bucket, found, id.is_some())?;
     call.authorize_version(&reading, (&bucket.name, &key), &view)?;
+    unlock_for_read(call, &bucket, &mut view.version, Purpose::Data).await?;
     check_conditions(call, &view, &HeaderMap::new())?;
     let requested = input
         .object_attributes

@@ -8,6 +8,7 @@ use crate::api::credentials::Identity;
 use crate::api::endpoints::Verb;
 use crate::api::s3::call::Call;
 use crate::api::s3::headers::header_text;
+use crate::api::s3::lock::BYPASS_HEADER;
 use crate::api::s3::permissions::{RequestedOperation, permission};
 use crate::api::s3::{guard, sts};
 use crate::auth::audit::Call as AuditedCall;
@@ -52,16 +53,22 @@ impl Call {
                 ..self.audited_call(format!("s3.{operation}"))
             }
         };
-        let is_security_event = is_denied || operation == "PutObjectAcl";
+        let is_security_event =
+            is_denied || operation == "PutObjectAcl" || self.head.headers.contains_key(BYPASS_HEADER);
         let security = &self.api.security;
-        AuditedRequest::new(
+        let mut audited = AuditedRequest::new(
             security,
             &self.head,
             identity,
             needed,
             is_security_event,
             describe,
-        )
+        )?;
+        if let Some(name) = &requested.bucket {
+            let own = audited.naming().namespace(name).ok();
+            audited.confine(security, own.map(|own| self.resolve_bucket(own, name)).as_ref());
+        }
+        Some(audited)
     }
 
     /// Logs access to an object that is not in the request path, such as the source of a copy. Does
@@ -128,6 +135,7 @@ impl Call {
         let (security, needed) = (&self.api.security, (Role::Reader, false));
         let mut audited =
             AuditedRequest::new(security, &self.head, &Identity::ANONYMOUS, needed, true, describe)?;
+        audited.confine(security, None);
         if let Some(id) = claimed_key {
             audited.set_claimed_key(security, &id);
         }
@@ -135,7 +143,7 @@ impl Call {
     }
 
     /// Returns the access key ID of a version 2 or version 4 signature in the headers or the query.
-    fn key_in_head(&self) -> Option<String> {
+    pub(super) fn key_in_head(&self) -> Option<String> {
         let in_header = header_text(&self.head.headers, header::AUTHORIZATION).and_then(|value| {
             let version_4 = value.split_once("Credential=").map(|(_, rest)| rest);
             version_4.or_else(|| value.strip_prefix("AWS "))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use s3s::S3Error;
 
@@ -171,6 +171,32 @@ impl SharedBody {
         self.0.lock().put_back.extend(pieces);
     }
 
+    /// Returns the fields that were put back, without consuming them. Empty except for a form.
+    pub(super) fn form_fields(&self) -> Bytes {
+        self.0.lock().put_back.front().cloned().unwrap_or_default()
+    }
+
+    /// Removes the unread part of the body, so that another engine can read it.
+    pub(super) fn detach(&self) -> axum::body::Body {
+        let rest = match self.take() {
+            Some(Source::Client(mut body)) => body.take(),
+            Some(Source::Buffered(bytes)) => bytes.into(),
+            None => axum::body::Body::empty(),
+        };
+        let start = std::mem::take(&mut self.0.lock().put_back);
+        match start.is_empty() {
+            true => rest,
+            false => {
+                axum::body::Body::from_stream(stream::iter(start).map(Ok).chain(rest.into_data_stream()))
+            }
+        }
+    }
+
+    /// Restores the remainder of a detached body, so that it can be drained.
+    pub(super) fn attach(&self, body: RequestBody) {
+        self.0.lock().source = Some(Source::Client(body));
+    }
+
     /// Returns the admission permit that accounts for the file in a form upload, if any.
     pub(super) fn form_admission(&self) -> Option<Admission> {
         self.0.lock().form_admission.clone()
@@ -307,8 +333,6 @@ impl BodyReader {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
-
-    use futures_util::StreamExt as _;
 
     use super::*;
     use crate::admission::Admissions;

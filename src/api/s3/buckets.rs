@@ -2,7 +2,8 @@
 //!
 //! Each bucket is a namespace with a home region, which evaluates conditional writes. If the
 //! bucket's location constraint names a region of the cluster, that region is the home region.
-//! Otherwise it is the region that received the create request.
+//! Otherwise it is the region that received the create request. A constraint can also name a
+//! placement.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,26 +16,24 @@ use s3s::dto::{
 };
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
-use crate::api::s3::acl;
 use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Authorized, Call, OpenBucket, time};
 use crate::api::s3::errors::{error, not_implemented};
+use crate::api::s3::locations::{self, LOCATION_DEFAULT};
+use crate::api::s3::{acl, lock};
 use crate::auth::ANONYMOUS_ID;
 use crate::model::access::Principal;
-use crate::model::bucket::{ACL, Bucket, BucketChange, TAGS, Versioning};
+use crate::model::binding::{BindingState, Location};
+use crate::model::bucket::{ACL, Bucket, BucketChange, LOCATION, TAGS, Versioning};
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
-use crate::model::namespace::NamespaceChange;
+use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
 use crate::model::policy::{self, Permission, RequestContext};
-use crate::model::request::{Action, Request};
+use crate::model::request::{Action, Query, Request};
+use crate::model::results::{BucketSummary, QueryResult};
 use crate::ports::clock::Clock as _;
 
-/// Name of the bucket document that stores the location constraint. Clients compare the location
-/// with their configured region.
-const LOCATION: &str = "location";
-/// Location of buckets created without a constraint, as in S3.
-const LOCATION_DEFAULT: &str = "us-east-1";
 /// Maximum length of a location constraint. Allows any region name and still fits in a header.
 const LOCATION_BYTES_MAX: usize = 255;
 
@@ -55,12 +54,7 @@ fn name_taken() -> S3Error {
 }
 
 impl Call {
-    async fn change_bucket(
-        &self,
-        bucket: &Namespace,
-        home: Option<RegionId>,
-        change: BucketChange,
-    ) -> Result<(), RegionError> {
+    fn bucket_request(&self, bucket: &Namespace, home: Option<RegionId>, change: BucketChange) -> Request {
         let change = NamespaceChange {
             home_region: home.map(Some),
             claims_global_name: self.api.settings.s3_global_names
@@ -68,7 +62,69 @@ impl Call {
             bucket: Some(Box::new(change)),
             ..NamespaceChange::default()
         };
-        let request = Request::new(bucket.clone(), Action::Configure(change, None));
+        Request::new(bucket.clone(), Action::Configure(change, None))
+    }
+
+    /// Creates a bucket. `selected` holds the current binding and the new location, unless the
+    /// cluster has no placements.
+    async fn create_bucket(
+        &self,
+        name: &Namespace,
+        selected: Option<(BindingState, Location)>,
+        bucket: &Bucket,
+    ) -> Result<(), RegionError> {
+        let (router, context) = (&self.api.placements, &self.authorized().context);
+        let request = |home| self.bucket_request(name, home, BucketChange::Create(bucket.clone()));
+        let location = selected.as_ref().and_then(|(_, location)| *location);
+        if let Some((state, _)) = selected {
+            router
+                .bind(state, location, &self.on_behalf(context, request(None))?)
+                .await?;
+        }
+        // Keep the namespace's home region if it already has one.
+        let home = match self.configuration_in(location, name).await?.home_region {
+            Some(_) => None,
+            None => locations::home(
+                &self.api,
+                location,
+                bucket.documents.get(LOCATION).map(String::as_str),
+            ),
+        };
+        if location == self.api.scope.name() {
+            return self.execute(context, request(home)).await.map(drop);
+        }
+        router
+            .execute(location, &self.on_behalf(context, request(home))?)
+            .await
+            .map(drop)
+    }
+
+    async fn configuration_in(
+        &self,
+        location: Location,
+        name: &Namespace,
+    ) -> Result<NamespaceConfiguration, RegionError> {
+        if location == self.api.scope.name() {
+            return Ok(self.api.namespaces.get(name));
+        }
+        let request = Request::new(name.clone(), Action::Read(Query::Configuration(name.clone())));
+        match self.api.placements.execute(location, &request).await? {
+            QueryResult::Configuration(configuration) => Ok(configuration),
+            _ => Err(RegionError::unexpected()),
+        }
+    }
+
+    /// Returns the settings of a bucket in any location, if they are available.
+    async fn existing_bucket(&self, name: Namespace) -> Option<Arc<Bucket>> {
+        let location = self.api.scope.global_namespaces.binding(&name).location();
+        if location == self.api.scope.name() {
+            return Some(self.open(name, RequestContext::default()).await.ok()?.settings);
+        }
+        self.configuration_in(location, &name).await.ok()?.bucket
+    }
+
+    async fn change_bucket(&self, bucket: &Namespace, change: BucketChange) -> Result<(), RegionError> {
+        let request = self.bucket_request(bucket, None, change);
         let configured = self.execute(&self.authorized().context, request).await;
         configured.map(|_| ())
     }
@@ -83,7 +139,7 @@ impl Call {
             versioning: None,
             documents,
         };
-        Ok(self.change_bucket(&bucket.name, None, change).await?)
+        Ok(self.change_bucket(&bucket.name, change).await?)
     }
 }
 
@@ -131,15 +187,16 @@ pub(super) async fn create(
 ) -> S3Result<S3Response<CreateBucketOutput>> {
     let (api, caller) = (&call.api, &call.authorized().caller);
     let name = Namespace::bucket(caller.grant.tenant, &input.bucket)?;
-    if call.resolve_bucket(name.clone(), &input.bucket) != name {
+    let holder = call.resolve_bucket(name.clone(), &input.bucket);
+    if holder != name && !Box::pin(api.placements.release_name(&holder)).await? {
         return Err(name_taken());
     }
     let location = location_constraint(input.create_bucket_configuration)?;
-    let requested = location
-        .as_ref()
-        .and_then(|location| location.parse::<RegionId>().ok());
-    let is_known = |requested: &RegionId| api.regions.contains(requested);
-    let home = requested.filter(is_known).unwrap_or(api.identity.region);
+    let mut selected = None;
+    if api.placements.is_used() {
+        let state = api.placements.state(&name).await?;
+        selected = Some((state, locations::select(api, &name, location.as_deref()).await?));
+    }
     let mut bucket = Bucket {
         id: api.entropy.next_u64(),
         changes: 0,
@@ -149,20 +206,17 @@ pub(super) async fn create(
         documents: initial_documents(call, &name, location.as_deref())?,
     };
     acl::init_bucket(call, (&name, &mut bucket), input.object_ownership.as_ref())?;
-    // Keep the namespace's home region if it already has one.
-    let home = api.namespaces.get(&name).home_region.is_none().then_some(home);
-    let created = call
-        .change_bucket(&name, home, BucketChange::Create(bucket.clone()))
-        .await;
-    match created {
+    if input.object_lock_enabled_for_bucket == Some(true) {
+        lock::init_bucket(call, &name, &mut bucket)?;
+    }
+    match Box::pin(call.create_bucket(&name, selected, &bucket)).await {
         Ok(()) => {}
         Err(RegionError::Conflict(_)) if call.resolve_bucket(name.clone(), &input.bucket) != name => {
             return Err(name_taken());
         }
         Err(conflict @ RegionError::Conflict(_)) => {
             // The conflicting bucket may not have reached this region yet.
-            let existing = call.open(name, RequestContext::default()).await;
-            let existing = existing.map_err(|_| conflict)?.settings;
+            let existing = call.existing_bucket(name).await.ok_or(conflict)?;
             if existing.owner != bucket.owner {
                 return Err(name_taken());
             }
@@ -172,8 +226,8 @@ pub(super) async fn create(
                 return Err(error(S3ErrorCode::BucketAlreadyExists, detail));
             }
             // In us-east-1, S3 lets the owner re-create a bucket without an error. Tools rely on
-            // this.
-            if location.is_some() || existing.documents.contains_key(LOCATION) {
+            // this. A success must not suggest that Object Lock was enabled.
+            if location.is_some() || bucket.has_object_lock() || existing.documents.contains_key(LOCATION) {
                 let detail = "the bucket that you tried to create already exists, and you own it";
                 return Err(error(S3ErrorCode::BucketAlreadyOwnedByYou, detail));
             }
@@ -187,7 +241,7 @@ pub(super) async fn create(
 
 pub(super) async fn delete(call: &Call) -> S3Result<S3Response<DeleteBucketOutput>> {
     let bucket = call.bucket().await?;
-    match call.change_bucket(&bucket.name, None, BucketChange::Delete).await {
+    match call.change_bucket(&bucket.name, BucketChange::Delete).await {
         Ok(()) => Ok(S3Response::new(DeleteBucketOutput {})),
         Err(RegionError::Conflict(detail)) => Err(error(S3ErrorCode::BucketNotEmpty, detail)),
         Err(err) => Err(S3Error::from(err)),
@@ -227,8 +281,8 @@ pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Res
         .max_buckets
         .and_then(|max_buckets| usize::try_from(max_buckets).ok());
     let max_buckets = max_buckets.unwrap_or(limits::S3_BUCKETS_LISTED_MAX);
-    let buckets = call.api.namespaces.buckets();
-    let to_entry = |requester: &policy::Requester<'_>, (namespace, bucket): &(Namespace, Arc<Bucket>)| {
+    let buckets = Box::pin(locations::buckets(&call.api, caller.grant.tenant)).await;
+    let to_entry = |requester: &policy::Requester<'_>, (namespace, bucket): (&Namespace, &BucketSummary)| {
         let name = caller.grant.name_of(namespace)?;
         // Cluster-wide keys also see tenant buckets, but S3 paths cannot address them.
         let is_match = !name.contains('/') && name.starts_with(&prefix) && *name > *after;
@@ -241,7 +295,7 @@ pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Res
         (is_match && requester.is_allowed(&access_request, None) && is_within()).then(|| ListedBucket {
             name: Some(name.to_owned()),
             creation_date: Some(time(bucket.created)),
-            bucket_region: bucket.documents.get(LOCATION).cloned(),
+            bucket_region: bucket.location.clone(),
         })
     };
     let (authorizer, identity) = (
@@ -302,10 +356,14 @@ pub(super) async fn set_versioning(
             ));
         }
     };
+    if versioning != Versioning::Enabled && bucket.settings.has_object_lock() {
+        let detail = "versioning cannot be suspended, because the bucket has Object Lock enabled";
+        return Err(error(S3ErrorCode::InvalidBucketState, detail));
+    }
     let change = BucketChange::Change {
         versioning: Some(versioning),
         documents: BTreeMap::new(),
     };
-    call.change_bucket(&bucket.name, None, change).await?;
+    call.change_bucket(&bucket.name, change).await?;
     Ok(S3Response::new(PutBucketVersioningOutput {}))
 }

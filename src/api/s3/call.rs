@@ -8,6 +8,7 @@ use axum::http::HeaderValue;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
 use s3s::dto::Timestamp;
 use s3s::{S3Error, S3ErrorCode};
 use tokio::time::{Instant, sleep, timeout};
@@ -18,7 +19,7 @@ use crate::api::body::RequestBody;
 use crate::api::s3::audit::Trail;
 use crate::api::s3::auth::Signer;
 use crate::api::s3::body::SharedBody;
-use crate::api::s3::errors::{error, invalid_argument};
+use crate::api::s3::errors::{error, invalid_argument, invalid_request};
 use crate::api::s3::forms::FormFields;
 use crate::api::s3::gateway::Gateway;
 use crate::api::s3::headers::{header_text, join_repeated};
@@ -32,6 +33,7 @@ use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
 use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
+use crate::model::lock::LockRejection;
 use crate::model::object::parse_version_id;
 use crate::model::policy::RequestContext;
 use crate::model::record::RecordType;
@@ -49,6 +51,7 @@ use crate::ports::clock::Clock as _;
 const SETTINGS_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// State of a request that has passed the access check.
+#[derive(Clone)]
 pub(super) struct Authorized {
     pub(super) caller: Caller,
     pub(super) admission: Admission,
@@ -154,6 +157,15 @@ impl Call {
         }
     }
 
+    /// Returns a call without a body through which the same caller accesses another engine.
+    pub(super) fn in_engine(&self, api: Arc<S3Api>) -> Self {
+        let request = HttpRequest::from_parts(self.head.clone(), axum::body::Body::empty());
+        let mut call = Self::new(api, request, self.trace);
+        call.authorized = self.authorized.clone();
+        call.temporary = self.temporary.clone();
+        call
+    }
+
     /// Returns the result of the access check.
     pub(super) fn authorized(&self) -> &Authorized {
         let authorized = self.authorized.get();
@@ -179,12 +191,12 @@ impl Call {
         self.head.extensions.get()
     }
 
-    /// Returns the base domain, if the request may use virtual-hosted-style addressing.
+    /// Returns the base domain, if the request uses virtual-hosted-style addressing.
     pub(super) fn domain(&self) -> Option<&str> {
-        self.api
-            .settings
-            .s3_domain
-            .as_deref()
+        let host = || header_text(&self.head.headers, "host").unwrap_or_default();
+        let mut domains = self.api.settings.s3_domains.iter().map(String::as_str);
+        domains
+            .find(|domain| bucket_in_host(host(), domain).is_some())
             .filter(|_| self.gateway().is_none())
     }
 
@@ -192,6 +204,16 @@ impl Call {
     pub(super) fn bucket_in_host(&self) -> Option<&str> {
         let domain = self.domain()?;
         bucket_in_host(header_text(&self.head.headers, "host")?, domain)
+    }
+
+    /// Returns the decoded bucket name and key of the request. Either can be empty.
+    pub(super) fn bucket_and_key(&self) -> (String, String) {
+        // Like s3s, decode the path before splitting it.
+        let path = percent_decode_str(self.head.uri.path()).decode_utf8_lossy();
+        let path = format!("{}{path}", self.bucket_in_host().unwrap_or_default());
+        let path = path.strip_prefix('/').unwrap_or(&path);
+        let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
+        (bucket.to_owned(), key.to_owned())
     }
 
     /// Returns the destination for the bytes of a new object version.
@@ -209,13 +231,10 @@ impl Call {
     /// exist and bucket names are cluster-wide, returns another tenant's bucket with this name, if
     /// any.
     pub(super) fn resolve_bucket(&self, tenant_bucket: Namespace, name: &str) -> Namespace {
-        let namespaces = &self.api.namespaces;
-        if !self.api.settings.s3_global_names
-            || namespaces.read(&tenant_bucket, |config| config.bucket.is_some())
-        {
-            return tenant_bucket;
+        match self.api.settings.s3_global_names && tenant_bucket.unqualified_name() == name {
+            true => self.api.scope.global_namespaces.resolve_bucket(tenant_bucket),
+            false => tenant_bucket,
         }
-        namespaces.bucket_named(name).unwrap_or(tenant_bucket)
     }
 
     /// Returns the namespace of the request's bucket.
@@ -283,6 +302,8 @@ impl Call {
             caught_up.map_err(timed_out).flatten()?;
             settings = lookup();
         }
+        // Uploads store chunks before they write a row, so the executor's check would be too late.
+        api.scope.check_read(&name)?;
         match settings {
             Some(settings) => Ok(OpenBucket {
                 name,
@@ -303,6 +324,17 @@ impl Call {
         context: &RequestContext,
         request: Request,
     ) -> Result<QueryResult, RegionError> {
+        let request = self.on_behalf(context, request)?;
+        // Boxed because this large future would be embedded in the future of every operation.
+        Box::pin(self.api.objects.execute(request, &self.authorized().admission)).await
+    }
+
+    /// Attributes a request to the caller and authorizes it.
+    pub(super) fn on_behalf(
+        &self,
+        context: &RequestContext,
+        request: Request,
+    ) -> Result<Request, RegionError> {
         let authorized = self.authorized();
         let request = Request {
             consistency: request.consistency.filter(|level| *level == Consistency::Strong),
@@ -317,8 +349,7 @@ impl Call {
             .security
             .authorizer
             .authorize(&request, &self.recheck_budget)?;
-        // Boxed because this large future would be embedded in the future of every operation.
-        Box::pin(self.api.objects.execute(request, &authorized.admission)).await
+        Ok(request)
     }
 
     /// Runs an object query at the bucket's consistency level.
@@ -449,6 +480,13 @@ impl Call {
                     ))
                 }
                 (WriteRejection::PreconditionFailed { .. }, _) => precondition_failed(),
+                (WriteRejection::Locked(locked @ LockRejection::NotLockable), _) => {
+                    invalid_request(locked.to_string())
+                }
+                (WriteRejection::Locked(locked), _) => {
+                    self.trail.lock().has_denial = true;
+                    error(S3ErrorCode::AccessDenied, locked.to_string())
+                }
                 (rejection, _) => S3Error::from(RegionError::Conflict(rejection.to_string())),
             }
         })?;
@@ -480,7 +518,7 @@ pub(super) fn version_id(text: Option<&str>) -> Result<Option<SubKey>, S3Error> 
 }
 
 /// The end of the year 9999, in Unix seconds. s3s panics on later dates.
-const LAST_SECOND: u64 = 253_402_300_799;
+pub(super) const LAST_SECOND: u64 = 253_402_300_799;
 
 /// Converts a time to an S3 timestamp.
 ///

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use s3s::dto::{
-    AbortMultipartUploadInput, AbortMultipartUploadOutput, Checksum, CompleteMultipartUploadInput,
+    AbortMultipartUploadInput, AbortMultipartUploadOutput, CompleteMultipartUploadInput,
     CompleteMultipartUploadOutput, CompletedPart, ETag,
 };
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
@@ -17,6 +17,7 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 use crate::api::s3::call::{Call, OpenBucket, key};
 use crate::api::s3::checksums::{self, Algorithm, COMPOSITE, to_stored};
 use crate::api::s3::conditions::Conditions;
+use crate::api::s3::encryption::{Protection, Purpose, customer_key_required};
 use crate::api::s3::errors::{error, invalid_request, malformed_xml};
 use crate::api::s3::multipart::{
     UploadHead, all_parts, map_missing_upload, row, rows, upload_bucket, write_parts,
@@ -168,6 +169,35 @@ fn build_version(
     })
 }
 
+/// Requires the customer's key for completing an SSE-C upload that uses checksums, as S3 does.
+fn check_key_for_checksums(
+    call: &Call,
+    protection: &Protection,
+    upload: &ObjectVersion,
+    requested: &[CompletedPart],
+) -> Result<(), S3Error> {
+    if !protection.is_sealed() || protection.data_key.is_some() {
+        return Ok(());
+    }
+    let has_checksum = |part| {
+        Algorithm::ALL
+            .iter()
+            .any(|algorithm| algorithm.supplied_for_part(part).is_some())
+    };
+    let uses_checksums = requested.iter().any(has_checksum)
+        || checksums::stored(&upload.checksums)
+            .is_some_and(|(algorithm, ..)| algorithm != Algorithm::Crc64Nvme)
+        || call
+            .head
+            .headers
+            .keys()
+            .any(|name| name.as_str().starts_with("x-amz-checksum-"));
+    match uses_checksums {
+        true => Err(customer_key_required()),
+        false => Ok(()),
+    }
+}
+
 pub(super) async fn complete(
     call: &Call,
     mut input: CompleteMultipartUploadInput,
@@ -180,7 +210,7 @@ pub(super) async fn complete(
     // Only the last part can be small enough to have its data stored inline.
     let last = requested.last().and_then(|last| last.part_number);
     let last = last.and_then(|last| u32::try_from(last).ok()).unwrap_or(0);
-    let (initiated, parts) = match all_parts(call, &bucket, &key, &id, last).await {
+    let (initiated, mut parts) = match all_parts(call, &bucket, &key, &id, last).await {
         Err(err) if *err.code() == S3ErrorCode::NoSuchUpload => {
             return replay_completion(call, &bucket, &key, &requested, input)
                 .await?
@@ -190,29 +220,28 @@ pub(super) async fn complete(
     };
     call.check_upload(&bucket, &key, &initiated.1)?;
     acl::check_upload(&bucket.settings, &initiated.1)?;
-    let conditions = Conditions::for_target(call, &call.head.headers);
-    let condition = conditions
-        .for_write(call, (&call.bucket().await?, &key), None)
-        .await?;
+    let (conditions, target) = (
+        Conditions::for_target(call, &call.head.headers),
+        call.bucket().await?,
+    );
+    let condition = conditions.for_write(call, (&target, &key), None).await?;
+    let protection = Protection::unlock_parts(call, &bucket, &initiated.1, &mut parts).await?;
+    check_key_for_checksums(call, &protection, &initiated.1, &requested)?;
     let selected = select_parts(&requested, &parts, &initiated.1)?;
     let mut version = build_version(&initiated.1, &selected, &input)?;
     let (destination, admission) = (call.destination(&bucket, &key), &call.authorized().admission);
     let stored = call.api.objects.join(&destination, &selected, admission).await?;
     version.bytes = stored.bytes.clone();
-    let (etag, sums) = (version.etag.clone(), checksums::to_dto(&version.checksums));
     let object = (key.as_str(), version.size, &version.tags[..]);
     let expiration = lifecycle::expiration_header(&bucket, object, call.now());
-    let mut rows = rows(&id, &parts)?.into_iter();
-    let finalizer = UploadFinalizer {
-        id: &id,
-        upload: initiated,
-        parts: &parts,
-        rows: rows.next().unwrap_or_default(),
-    };
+    let mut response = completion_response(call, &input, &version, &protection, expiration);
+    let segments = selected.iter().flat_map(|part| part.segments());
+    protection.seal(&mut version, segments.map(|(segment, _)| segment).collect());
+    let (finalizer, rows) = UploadFinalizer::new(&id, initiated, &parts)?;
     let written = finalizer
         .write(call, (&mut bucket, &key), version, condition)
         .await;
-    let version_id = match written {
+    response.output.version_id = match written {
         // A concurrent request completed the upload.
         Err(err) if *err.code() == S3ErrorCode::NoSuchKey => {
             return replay_completion(call, &bucket, &key, &requested, input)
@@ -227,9 +256,7 @@ pub(super) async fn complete(
         // Best effort: any remaining rows are orphans, which a later cleanup removes.
         let _ = write_parts(call, &bucket, &key, Vec::new(), remove).await;
     }
-    Ok(completion_response(
-        call, input, etag, version_id, sums, expiration,
-    ))
+    Ok(response)
 }
 
 pub(super) async fn abort(
@@ -239,13 +266,7 @@ pub(super) async fn abort(
     let id = input.upload_id.as_str();
     let (mut bucket, key) = (upload_bucket(call, id).await?, key(&input.key)?);
     let (upload, parts) = all_parts(call, &bucket, &key, id, 0).await?;
-    let mut rows = rows(id, &parts)?.into_iter();
-    let finalizer = UploadFinalizer {
-        id,
-        upload,
-        parts: &parts,
-        rows: rows.next().unwrap_or_default(),
-    };
+    let (finalizer, rows) = UploadFinalizer::new(id, upload, &parts)?;
     finalizer
         .abort(call, &mut bucket, &key)
         .await
@@ -265,7 +286,26 @@ struct UploadFinalizer<'a> {
     rows: Vec<SubKey>,
 }
 
-impl UploadFinalizer<'_> {
+impl<'a> UploadFinalizer<'a> {
+    /// Also returns the batches of rows that must be removed by later writes.
+    fn new(
+        id: &'a str,
+        upload: UploadHead,
+        parts: &'a [UploadPartView],
+    ) -> Result<(Self, Vec<Vec<SubKey>>), S3Error> {
+        let mut batches = rows(id, parts)?.into_iter();
+        let rows = batches.next().unwrap_or_default();
+        Ok((
+            Self {
+                id,
+                upload,
+                parts,
+                rows,
+            },
+            batches.collect(),
+        ))
+    }
+
     /// Aborts the upload. The removal runs in the region responsible for completing the upload,
     /// which prevents a race with a concurrent completion.
     async fn abort(mut self, call: &Call, bucket: &mut OpenBucket, key: &Key) -> Result<(), S3Error> {
@@ -360,18 +400,17 @@ fn map_concurrent_mark(err: S3Error) -> S3Error {
 
 fn completion_response(
     call: &Call,
-    input: CompleteMultipartUploadInput,
-    etag: String,
-    version_id: Option<String>,
-    sums: Checksum,
+    input: &CompleteMultipartUploadInput,
+    version: &ObjectVersion,
+    protection: &Protection,
     expiration: Option<String>,
 ) -> S3Response<CompleteMultipartUploadOutput> {
-    S3Response::new(CompleteMultipartUploadOutput {
-        bucket: Some(input.bucket),
-        key: Some(input.key),
+    let sums = checksums::to_dto(&version.checksums);
+    let output = CompleteMultipartUploadOutput {
+        bucket: Some(input.bucket.clone()),
+        key: Some(input.key.clone()),
         location: Some(call.url()),
-        e_tag: Some(ETag::Strong(etag)),
-        version_id,
+        e_tag: Some(ETag::Strong(version.etag.clone())),
         expiration,
         checksum_crc32: sums.checksum_crc32,
         checksum_crc32c: sums.checksum_crc32c,
@@ -380,7 +419,8 @@ fn completion_response(
         checksum_sha256: sums.checksum_sha256,
         checksum_type: sums.checksum_type,
         ..CompleteMultipartUploadOutput::default()
-    })
+    };
+    S3Response::with_headers(output, protection.headers())
 }
 
 /// Handles a retry of a `CompleteMultipartUpload` request whose response was lost. Returns a
@@ -405,9 +445,11 @@ async fn replay_completion(
     let upload = (UPLOAD.to_owned(), input.upload_id.clone());
     let is_from_upload =
         |current: &ObjectView| current.version.etag == etag && current.version.headers.contains(&upload);
-    let Some(current) = current.filter(is_from_upload) else {
+    let Some(mut current) = current.filter(is_from_upload) else {
         return Ok(None);
     };
+    let protection = Protection::unlock(call, bucket, &current.version, Purpose::Parts).await?;
+    protection.reveal(&mut current.version)?;
     check_checksums(&input, &current.version.checksums)?;
     // The original completion may have run in another region without being acknowledged, and this
     // region may be missing the data.
@@ -419,12 +461,12 @@ async fn replay_completion(
     write_parts(call, bucket, key, Vec::new(), vec![row(&input.upload_id, 0)?]).await?;
     let confirming = objects.confirm_replication(&bucket.name, key, &current.version, timeout);
     Box::pin(confirming).await?;
-    let sums = checksums::to_dto(&current.version.checksums);
-    // Omit the null version ID, like `write_version`.
-    let id = Some(current.id.to_string()).filter(|id| id != NULL_VERSION);
     let object = (key.as_str(), current.version.size, &current.tags[..]);
     let expiration = lifecycle::expiration_header(bucket, object, current.written.hlc.wall());
-    Ok(Some(completion_response(call, input, etag, id, sums, expiration)))
+    let mut response = completion_response(call, &input, &current.version, &protection, expiration);
+    // Omit the null version ID, like `write_version`.
+    response.output.version_id = Some(current.id.to_string()).filter(|id| id != NULL_VERSION);
+    Ok(Some(response))
 }
 
 #[cfg(test)]

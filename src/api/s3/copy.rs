@@ -4,7 +4,8 @@
 //! destination nodes deduplicate the chunks that they already store.
 //!
 //! As in S3, a copy is a single-part object. Its entity tag and checksum are recomputed if the
-//! source was a multipart upload or if the client requests another checksum algorithm.
+//! source was a multipart upload or if the client requests another checksum algorithm. With SSE-C
+//! or SSE-KMS on either side, the data is always rewritten, so no two objects share a data key.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,31 +20,41 @@ use s3s::{S3Error, S3Request, S3Response, S3Result};
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
 use crate::api::s3::checksums::{Algorithm, BodyHasher};
 use crate::api::s3::conditions::Conditions;
+use crate::api::s3::encryption::{Protection, Purpose};
 use crate::api::s3::errors::{invalid_argument, invalid_request, not_implemented};
 use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers, stored_metadata};
 use crate::api::s3::objects::write_version;
 use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::{acl, checksums, lifecycle, tags, versions};
+use crate::api::s3::{acl, checksums, lifecycle, lock, routing, tags, versions};
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
-use crate::model::object::{ObjectBytes, ObjectVersion};
+use crate::model::object::ObjectVersion;
 use crate::model::request::Precondition;
 use crate::model::results::ObjectView;
-use crate::objects::{Destination, StoreFailure, Stored};
+use crate::model::sse::Encryption;
+use crate::objects::{Destination, Sealer, StoreFailure, Stored};
 
 /// The source object of a copy.
 pub(super) struct Source {
     pub(super) bucket: OpenBucket,
     pub(super) key: Key,
     pub(super) view: ObjectView,
+    protection: Protection,
     /// Whether the request specified a source version ID.
     has_version_id: bool,
+    /// Set if another engine stores the source.
+    other_engine: Option<Box<Call>>,
 }
 
 impl Source {
     /// Returns the source version ID as reported in responses.
     pub(super) fn id(&self) -> Option<String> {
         versions::visible_version_id(&self.bucket, &self.view.id)
+    }
+
+    /// Returns the call through which the source is read.
+    fn reader<'a>(&'a self, call: &'a Call) -> &'a Call {
+        self.other_engine.as_deref().unwrap_or(call)
     }
 
     /// Returns whether the source has this bucket and key.
@@ -75,26 +86,33 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
         version: id.as_deref(),
         ..AccessAttempt::new("GetObject", &bucket, Some(&name))
     };
-    let context = call.authorize(&attempt).await?;
-    let bucket = call.open(bucket, context).await?;
+    let other_engine = routing::source_call(call, &bucket).await?;
+    let reader = other_engine.as_deref().unwrap_or(call);
+    let context = reader.authorize(&attempt).await?;
+    let bucket = reader.open(bucket, context).await?;
     bucket.check_owner(headers.get("x-amz-source-expected-bucket-owner"))?;
     let (key, id) = (key(&name)?, version_id(id.as_deref())?);
-    let found = call.version(&bucket, &key, id.clone()).await?;
+    let found = reader.version(&bucket, &key, id.clone()).await?;
     if id.is_some() && found.as_ref().is_some_and(|found| found.version.is_delete_marker) {
         let detail = "the copy source is a delete marker: specify another version";
         return Err(invalid_request(detail));
     }
-    let view = versions::require_present(&bucket, found, id.is_some())?;
+    let mut view = versions::require_present(&bucket, found, id.is_some())?;
+    let protection = Protection::unlock(call, &bucket, &view.version, Purpose::CopySource).await?;
+    protection.reveal(&mut view.version)?;
     let checked = Conditions::for_copy_source(call).check(&view);
     // A copy never returns 304, so every failed condition is a 412.
     checked.map_err(|_| precondition_failed())?;
     let object = (&*bucket_name, key.as_str(), id.as_ref().map(SubKey::as_str));
     call.audit_object("s3.GetObject", object, StatusCode::OK);
+    call.log_copy_source(&reader.api, (&bucket.name, object.1, object.2), view.version.size);
     Ok(Source {
         bucket,
         key,
         view,
+        protection,
         has_version_id: id.is_some(),
+        other_engine,
     })
 }
 
@@ -107,13 +125,23 @@ pub(super) async fn store_range(
     source: &Source,
     to: &Destination<'_>,
     range: Range<u64>,
+    sealer: Option<Sealer>,
     on_data: impl FnMut(&[u8]) + Send,
 ) -> Result<Stored, S3Error> {
     let (objects, size) = (&call.api.objects, range.end - range.start);
     let (version, admission) = (&source.view.version, &call.authorized().admission);
-    let opening = objects.open(&source.bucket.name, &source.key, version, range, admission);
+    let reader = &source.reader(call).api.objects;
+    let data_key = source.protection.data_key.clone();
+    let opening = reader.open(
+        &source.bucket.name,
+        &source.key,
+        version,
+        data_key,
+        range,
+        admission,
+    );
     let bytes = opening.await?;
-    let storing = objects.store(to, Some(size), bytes, on_data, admission);
+    let storing = objects.store_sealed(to, Some(size), bytes, sealer, on_data, admission);
     storing.await.map_err(|err| match err {
         StoreFailure::Body(err) | StoreFailure::Region(err) => S3Error::from(err),
         StoreFailure::TooLarge => invalid_request(SOURCE_TOO_LARGE),
@@ -191,7 +219,6 @@ impl CopyOverrides {
             }
         });
         ObjectVersion {
-            is_delete_marker: false,
             size: version.size,
             etag: version.etag.clone(),
             headers,
@@ -199,7 +226,7 @@ impl CopyOverrides {
             checksums: version.checksums.clone(),
             part_sizes: version.part_sizes.clone(),
             tags: self.tags.unwrap_or_else(|| source.tags.clone()),
-            bytes: ObjectBytes::default(),
+            ..ObjectVersion::default()
         }
     }
 }
@@ -214,7 +241,7 @@ async fn open_destination(
 ) -> Result<OpenBucket, S3Error> {
     if changes.tags.is_none() && !source.view.tags.is_empty() {
         tags::check_readable(
-            call,
+            source.reader(call),
             (&source.bucket, &source.key),
             &source.view,
             source.has_version_id,
@@ -236,11 +263,12 @@ async fn store(
     (bucket, key): (&OpenBucket, &Key),
     copy: &mut ObjectVersion,
     requested: Option<Algorithm>,
+    protection: &Protection,
 ) -> Result<Stored, S3Error> {
     let existing = checksums::stored(&copy.checksums).map(|(existing, ..)| existing);
     // An object above the size limit can only be copied onto itself, and then keeps its parts.
     let merges_parts = !copy.part_sizes.is_empty() && copy.size <= limits::OBJECT_UPLOAD_BYTES_MAX;
-    let requested = match merges_parts {
+    let requested = match merges_parts || protection.is_sealed() || source.protection.is_sealed() {
         true => requested.or(existing).or(Some(Algorithm::Crc64Nvme)),
         false => requested.filter(|requested| Some(*requested) != existing),
     };
@@ -259,13 +287,32 @@ async fn store(
             sums.update(bytes);
         }
     };
-    let stored = store_range(call, source, &to, 0..copy.size, update_sums).await?;
+    let stored = store_range(call, source, &to, 0..copy.size, protection.sealer(0), update_sums).await?;
     if let Some(algorithm) = requested {
         let mut digests = sums.finish();
         (copy.etag, copy.checksums) = (digests.etag(), digests.take_stored(algorithm));
         copy.part_sizes.clear();
     }
     Ok(stored)
+}
+
+/// Returns the precondition for writing the copy.
+async fn write_condition(
+    call: &Call,
+    source: &Source,
+    bucket: &OpenBucket,
+    key: &Key,
+) -> Result<Precondition, S3Error> {
+    let conditions = Conditions::for_target(call, &call.head.headers);
+    let condition = conditions.for_write(call, (bucket, key), None).await?;
+    if condition != Precondition::None || !source.is_at(bucket, key) || source.has_version_id {
+        return Ok(condition);
+    }
+    // The copy must not bring back the source after a concurrent write or delete.
+    Ok(match Conditions::for_copy_source(call).is_empty() {
+        true => Precondition::CurrentIs(source.view.written),
+        false => Precondition::Matches(vec![source.view.version.etag.clone()]),
+    })
 }
 
 pub(super) async fn copy(
@@ -279,36 +326,40 @@ pub(super) async fn copy(
     );
     let source = source(call).await?;
     let bucket = open_destination(call, &source, &changes, &key).await?;
-    if source.is_at(&bucket, &key) && changes.is_empty() && !source.has_version_id {
-        let detail = "this copy request is illegal because it is trying to copy an object to itself without changing the object's metadata, tags, storage class or checksum";
+    let lock_header = lock::for_new_object(call, (&bucket, &key), &request.headers)?;
+    let protection = Protection::create(call, &bucket, &call.head.headers).await?;
+    let is_plain = [&protection, &source.protection]
+        .iter()
+        .all(|side| side.encryption == Encryption::None);
+    let is_unchanged = changes.is_empty() && is_plain && lock_header.is_none();
+    if source.is_at(&bucket, &key) && is_unchanged && !source.has_version_id {
+        let detail = "this copy request is illegal because it is trying to copy an object to itself without changing the object's metadata, tags, storage class, checksum or encryption";
         return Err(invalid_request(detail));
     }
     let acl_header = acl::for_new_object(call, &bucket, &key, &request.headers)?;
-    let conditions = Conditions::for_target(call, &call.head.headers);
-    let mut condition = conditions.for_write(call, (&bucket, &key), None).await?;
-    if condition == Precondition::None && source.is_at(&bucket, &key) && !source.has_version_id {
-        // The copy must not bring back the source after a concurrent write or delete.
-        condition = match Conditions::for_copy_source(call).is_empty() {
-            true => Precondition::CurrentIs(source.view.written),
-            false => Precondition::Matches(vec![source.view.version.etag.clone()]),
-        };
-    }
+    let condition = write_condition(call, &source, &bucket, &key).await?;
     let algorithm = changes.algorithm;
     let mut version = changes.applied_to(&source.view);
-    version.headers.extend(acl_header);
-    let stored = store(call, &source, (&bucket, &key), &mut version, algorithm).await?;
+    version.headers.extend(acl_header.into_iter().chain(lock_header));
+    let stored = store(
+        call,
+        &source,
+        (&bucket, &key),
+        &mut version,
+        algorithm,
+        &protection,
+    )
+    .await?;
     version.bytes = stored.bytes.clone();
     let sums = checksums::to_dto(&version.checksums);
+    protection.seal_object(&mut version, &stored);
     let etag = version.etag.clone();
-    let expiration = lifecycle::expiration_header(
-        &bucket,
-        (key.as_str(), version.size, &version.tags[..]),
-        call.now(),
-    );
+    let object = (key.as_str(), version.size, &version.tags[..]);
+    let expiration = lifecycle::expiration_header(&bucket, object, call.now());
     let written = write_version(call, &bucket, &key, version, condition, None).await?;
     // The data must stay pinned until the record refers to it.
     drop(stored);
-    Ok(S3Response::new(CopyObjectOutput {
+    let output = CopyObjectOutput {
         copy_object_result: Some(CopyObjectResult {
             checksum_crc32: sums.checksum_crc32,
             checksum_crc32c: sums.checksum_crc32c,
@@ -323,5 +374,6 @@ pub(super) async fn copy(
         expiration,
         version_id: written.id,
         ..CopyObjectOutput::default()
-    }))
+    };
+    Ok(S3Response::with_headers(output, protection.headers()))
 }

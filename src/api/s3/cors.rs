@@ -13,7 +13,7 @@ use crate::api::s3::headers::{add_header, header_text};
 use crate::api::s3::{guard, xml};
 use crate::model::access::AccessKeyId;
 use crate::model::bucket::Bucket;
-use crate::model::ids::Namespace;
+use crate::model::ids::{Namespace, Tenant};
 use crate::model::limits;
 
 /// Size of a CORS configuration above which a request yields to other tasks before parsing and
@@ -102,11 +102,15 @@ impl Call {
         }
         let in_host = self.bucket_in_host();
         let name = in_host.or_else(|| self.head.uri.path().split('/').nth(1))?;
+        let tenant_bucket = Namespace::new(self.claimed_tenant(), name).ok()?;
+        read(&self.resolve_bucket(tenant_bucket, name))
+    }
+
+    /// Returns the tenant of the access key in a presigned URL, without verifying the signature.
+    pub(super) fn claimed_tenant(&self) -> Option<Tenant> {
         let key = guard::parameter(&self.head, "X-Amz-Credential");
         let key = key.and_then(|credential| AccessKeyId::parse(credential.split('/').next()?));
-        let known = key.and_then(|key| self.api.security.access.name_of(key));
-        let tenant_bucket = Namespace::new(known.and_then(|(_, tenant)| tenant), name).ok()?;
-        read(&self.resolve_bucket(tenant_bucket, name))
+        self.api.security.access.name_of(key?)?.1
     }
 
     async fn cors_rules(&self) -> Option<CORSConfiguration> {

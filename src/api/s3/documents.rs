@@ -30,6 +30,7 @@ const THROTTLED_BYTES_MIN: usize = 4096;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Document {
     Cors,
+    Encryption,
     Lifecycle,
     Ownership,
     Policy,
@@ -41,6 +42,7 @@ impl Document {
     fn name(self) -> &'static str {
         match self {
             Self::Cors => "cors",
+            Self::Encryption => bucket::ENCRYPTION,
             Self::Lifecycle => bucket::LIFECYCLE,
             Self::Ownership => bucket::OWNERSHIP,
             Self::Policy => bucket::POLICY,
@@ -52,6 +54,10 @@ impl Document {
     fn missing(self) -> S3Error {
         let (code, label) = match self {
             Self::Cors => ("NoSuchCORSConfiguration", "CORS configuration"),
+            Self::Encryption => (
+                "ServerSideEncryptionConfigurationNotFoundError",
+                "default encryption",
+            ),
             Self::Lifecycle => ("NoSuchLifecycleConfiguration", "lifecycle configuration"),
             Self::Ownership => ("OwnershipControlsNotFoundError", "ownership controls"),
             Self::Policy => ("NoSuchBucketPolicy", "policy"),
@@ -198,15 +204,6 @@ pub(super) fn read_initial_tags(call: &Call, configuration: &str) -> Result<(), 
         let _ = call.bucket_tags.set(to_xml(&Tagging { tag_set })?);
     }
     Ok(())
-}
-
-/// Returns the `GetBucketEncryption` error. Atoll does not implement server-side encryption.
-pub(super) fn no_encryption() -> S3Error {
-    custom_error(
-        "ServerSideEncryptionConfigurationNotFoundError",
-        StatusCode::NOT_FOUND,
-        "the server side encryption configuration was not found",
-    )
 }
 
 #[cfg(test)]

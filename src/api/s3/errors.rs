@@ -85,17 +85,18 @@ impl From<Problem> for S3Error {
         let detail = problem.detail();
         let code = match problem.code() {
             Code::Unauthenticated | Code::Forbidden => S3ErrorCode::AccessDenied,
-            Code::InvalidRequest | Code::NotFound => S3ErrorCode::InvalidRequest,
+            Code::InvalidRequest | Code::NotFound | Code::WrongRegion => S3ErrorCode::InvalidRequest,
+            Code::OutsidePlacement => S3ErrorCode::TemporaryRedirect,
             Code::MethodNotAllowed => S3ErrorCode::MethodNotAllowed,
             Code::RequestTimeout => S3ErrorCode::RequestTimeout,
-            Code::Conflict | Code::CursorExpired => S3ErrorCode::OperationAborted,
+            Code::Conflict | Code::CursorExpired | Code::SoldOut => S3ErrorCode::OperationAborted,
             Code::PreconditionFailed => S3ErrorCode::PreconditionFailed,
             Code::TooLarge | Code::UriTooLong | Code::HeadersTooLarge => S3ErrorCode::EntityTooLarge,
             Code::Internal => return internal(),
             Code::TooManyRequests | Code::Overloaded => {
                 return retry_later(S3ErrorCode::SlowDown, detail.to_owned(), 1);
             }
-            Code::Unavailable | Code::Timeout => S3ErrorCode::ServiceUnavailable,
+            Code::Unavailable | Code::Timeout | Code::RightsUnavailable => S3ErrorCode::ServiceUnavailable,
             Code::QuotaExceeded => return quota_exceeded(detail),
         };
         error(code, detail)

@@ -4,6 +4,7 @@
 //! origins.
 
 use axum::extract::Request;
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Uri, header};
 use s3s::{S3Error, S3Result};
 
@@ -32,6 +33,19 @@ pub(crate) fn route(mut request: Request) -> Request {
         request.extensions_mut().insert(S3Port);
     }
     request
+}
+
+/// Reverses [`route`], so that the request can be sent to another node.
+pub(super) fn original(head: &Parts) -> Parts {
+    let mut head = head.clone();
+    if let Some(Gateway(headers)) = head.extensions.remove() {
+        head.uri = format!("/v1/s3{}", head.uri)
+            .parse()
+            .expect("the client sent this URI");
+        head.headers = headers;
+        head.extensions.remove::<S3Port>();
+    }
+    head
 }
 
 impl Gateway {

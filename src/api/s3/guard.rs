@@ -314,23 +314,13 @@ pub(super) fn signing_time(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Rejects headers for unsupported features. Ignoring them would let a client assume that its data
-/// is encrypted or locked.
+/// is encrypted.
 ///
 /// # Errors
 /// 501 for an unsupported feature.
 pub(super) fn check_features(headers: &HeaderMap) -> Result<(), S3Error> {
-    const UNSUPPORTED: [&str; 5] = [
-        "x-amz-server-side-encryption",
-        "x-amz-copy-source-server-side-encryption",
-        "x-amz-object-lock-",
-        "x-amz-bucket-object-lock-enabled",
-        "x-amz-write-offset-bytes",
-    ];
-    // Some clients explicitly disable a feature.
-    let requested = headers.iter().filter(|(name, value)| {
-        !(name.as_str().ends_with("-enabled") && value.as_bytes().eq_ignore_ascii_case(b"false"))
-    });
-    let mut names = requested.map(|(name, _)| name.as_str());
+    const UNSUPPORTED: [&str; 2] = ["x-amz-server-side-encryption-context", "x-amz-write-offset-bytes"];
+    let mut names = headers.keys().map(axum::http::HeaderName::as_str);
     let unsupported = names.find(|name| {
         UNSUPPORTED
             .iter()
@@ -514,9 +504,10 @@ mod tests {
     }
 
     #[test]
-    fn encryption_and_archive_classes_are_rejected() {
+    fn encryption_contexts_and_archive_classes_are_rejected() {
         for (name, value, is_accepted) in [
-            ("x-amz-server-side-encryption", "AES256", false),
+            ("x-amz-server-side-encryption", "AES256", true),
+            ("x-amz-server-side-encryption-context", "e30=", false),
             ("x-amz-storage-class", "GLACIER", false),
             ("x-amz-storage-class", "STANDARD", true),
             ("x-amz-storage-class", "REDUCED_REDUNDANCY", true),

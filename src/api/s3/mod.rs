@@ -16,6 +16,7 @@
 //! `Call`.
 
 mod access;
+pub(crate) mod access_log;
 mod acl;
 mod attributes;
 mod audit;
@@ -32,6 +33,7 @@ mod copy;
 mod corrections;
 mod cors;
 mod documents;
+mod encryption;
 mod errors;
 mod forms;
 pub(super) mod gateway;
@@ -39,6 +41,8 @@ mod guard;
 mod headers;
 pub(crate) mod lifecycle;
 mod listing;
+mod locations;
+mod lock;
 mod multipart;
 mod multipart_listing;
 mod notifications;
@@ -48,6 +52,7 @@ mod permissions;
 mod policy;
 mod reading;
 mod rewriting;
+mod routing;
 pub(crate) mod state;
 mod sts;
 mod tags;
@@ -58,6 +63,8 @@ mod xml;
 mod acl_test;
 #[cfg(test)]
 mod audit_test;
+#[cfg(test)]
+mod bindings_test;
 #[cfg(test)]
 mod buckets_test;
 #[cfg(test)]
@@ -80,6 +87,8 @@ mod policy_context_test;
 mod pools_test;
 #[cfg(test)]
 mod quota_test;
+#[cfg(test)]
+mod routing_test;
 #[cfg(test)]
 mod search_test;
 #[cfg(test)]
@@ -107,11 +116,13 @@ use s3s::service::S3ServiceBuilder;
 use tracing::Instrument as _;
 
 use crate::api::endpoints::Verb;
+use crate::api::placements::Routed;
 use crate::api::s3::state::S3Api;
 use crate::api::{ObservedRequest, RequestKind, traces};
 use crate::model::limits;
 use crate::supervision::panic_text;
 use access::Access;
+use access_log::record::PendingRecord;
 use auth::SecretProvider;
 use call::Call;
 use operations::Operations;
@@ -148,6 +159,7 @@ pub(super) async fn handle(api: Arc<S3Api>, request: Request) -> Result<Response
     let call = Arc::new(Call::new(api, request, context));
     let trace_id = context.map(|context| tracing::field::display(context.trace));
     let span = tracing::info_span!("request", request_id = %call.id, trace_id);
+    let mut record = PendingRecord::new(&call);
     let responding = AssertUnwindSafe(Box::pin(respond(&call))).catch_unwind();
     let result = responding.instrument(span.clone()).await;
     let response = result.unwrap_or_else(|panic| {
@@ -155,15 +167,27 @@ pub(super) async fn handle(api: Arc<S3Api>, request: Request) -> Result<Response
         span.in_scope(|| tracing::error!(panic, "an S3 request handler panicked"));
         errors::response(errors::internal())
     });
-    let (mut response, code) = correct_and_count(&call, response).await;
-    // Log first, because `finish` waits for the client, which may disconnect instead.
-    call.end_audit(response.status(), code).await;
+    let routed = response.extensions().get::<Routed>().copied();
+    if routed.is_some() {
+        record.discard();
+    }
+    let verb = Verb::from_method(&call.head.method);
+    let (mut response, kind) = match routed {
+        Some(Routed::Locally) => return Ok(response),
+        Some(Routed::Remotely) => (response, RequestKind::for_relay(verb)),
+        None => {
+            let (response, code) = correct_and_count(&call, response).await;
+            // Log first, because `finish` waits for the client, which may disconnect instead.
+            record.finish(Some(&response), code.as_deref());
+            call.end_audit(response.status(), code).await;
+            (response, RequestKind::for_s3(verb))
+        }
+    };
     finish(&call, &mut response).await;
     if call.head.method == Method::HEAD {
         // s3s has already set `Content-Length` to the object's size.
         *response.body_mut() = Body::empty();
     }
-    let kind = RequestKind::for_s3(Verb::from_method(&call.head.method));
     if let Some(trace) = &trace {
         traces::end(&call.api.tracer, trace, kind, response.status());
     }
@@ -181,14 +205,20 @@ async fn respond(call: &Arc<Call>) -> Response<Body> {
     {
         return errors::response(error);
     }
-    if call.head.method == Method::OPTIONS {
-        return cors::preflight(call).await.unwrap_or_else(errors::response);
-    }
     if sts::is_sts_request(call) {
         return Box::pin(sts::handle(call)).await.unwrap_or_else(errors::response);
     }
-    if let Err(error) = prepare(call).await {
+    let is_preflight = call.head.method == Method::OPTIONS;
+    if !is_preflight && let Err(error) = prepare(call).await {
         return errors::response(error);
+    }
+    if call.api.engines.is_active()
+        && let Some(result) = Box::pin(routing::forward(call)).await.transpose()
+    {
+        return result.unwrap_or_else(errors::response);
+    }
+    if is_preflight {
+        return cors::preflight(call).await.unwrap_or_else(errors::response);
     }
     loop {
         let response = serve(call).await;
@@ -281,6 +311,7 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
     }
     match call.gateway() {
         Some(_) => gateway::force_download(response.headers_mut()),
+        None if response.extensions().get::<Routed>().is_some() => {}
         None => cors::allow(call, response).await,
     }
     let is_rejected = response.status().is_client_error() || response.status().is_server_error();
@@ -289,7 +320,8 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
         // s3s omits `Content-Type` from errors that have custom headers.
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     }
-    headers.insert("x-amz-request-id", id);
+    // A proxied response keeps the ID under which the member has logged the request.
+    headers.entry("x-amz-request-id").or_insert(id);
     if is_unread || skips_continue(&call.head.headers) {
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     }

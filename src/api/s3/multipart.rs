@@ -4,11 +4,11 @@
 //! An upload ID encodes the region that initiated the upload. All reads and writes of the upload's
 //! rows are routed to that region, so every call observes all earlier calls. Part data is stored in
 //! the region that received it. Other regions fetch the data once they have a row that refers to
-//! it.
+//! it. A secondary initiates uploads in its primary.
 
 use std::sync::Arc;
 
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
 use s3s::dto::{
     CopyPartResult, CreateMultipartUploadInput, CreateMultipartUploadOutput, ETag, Range,
     UploadPartCopyInput, UploadPartCopyOutput, UploadPartInput, UploadPartOutput,
@@ -19,10 +19,11 @@ use crate::api::s3::call::{Call, OpenBucket, key, time};
 use crate::api::s3::checksums::{
     self, Algorithm, BodyDigests, BodyHasher, COMPOSITE, ExpectedDigests, FULL_OBJECT, add_headers, to_stored,
 };
+use crate::api::s3::encryption::{self, Protection, Purpose};
 use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request};
 use crate::api::s3::headers::{stored_headers, stored_metadata};
 use crate::api::s3::objects::{Upload, check_version, store};
-use crate::api::s3::{acl, copy, tags};
+use crate::api::s3::{acl, copy, lock, tags};
 use crate::model::bucket::ObjectQuery;
 use crate::model::errors::RegionError;
 use crate::model::ids::{Key, SubKey};
@@ -31,7 +32,7 @@ use crate::model::object::{CANNED_ACL, ObjectVersion, UPLOAD, upload_id, upload_
 use crate::model::record::Version;
 use crate::model::request::{Operation, Precondition};
 use crate::model::results::{QueryResult, UploadPartView, UploadView};
-use crate::objects::{Destination, Stored, UploadKind};
+use crate::objects::{Destination, Sealer, Stored, UploadKind};
 use crate::ports::clock::Clock as _;
 
 /// Maximum number of multipart upload rows removed per write. Leaves room to store the completed
@@ -60,7 +61,12 @@ pub(super) fn map_missing_upload(err: S3Error) -> S3Error {
 fn new_id(call: &Call, bucket: &OpenBucket) -> String {
     let api = &call.api;
     let (now, random) = (api.clock.now().as_millis(), api.entropy.next_u64());
-    upload_id(now, random, bucket.settings.id, api.identity.region)
+    upload_id(
+        now,
+        random,
+        bucket.settings.id,
+        bucket.region.unwrap_or(api.identity.region),
+    )
 }
 
 /// Returns the row key of a part. Part number 0 addresses the head row, which holds the upload's
@@ -140,14 +146,20 @@ pub(super) async fn create(
     request: S3Request<CreateMultipartUploadInput>,
 ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
     let input = request.input;
-    let (bucket, key) = (call.bucket().await?, key(&input.key)?);
+    let (mut bucket, key) = (call.bucket().await?, key(&input.key)?);
     let (algorithm, kind) = checksum_settings(&input)?;
     let tags = tags::from_header(input.tagging.as_deref())?;
     tags::check_new(call, (&bucket, &key), &tags)?;
     let acl_header = acl::for_new_object(call, &bucket, &key, &request.headers)?;
+    let lock_header = lock::for_new_object(call, (&bucket, &key), &request.headers)?;
+    let protection = Protection::create(call, &bucket, &call.head.headers).await?;
+    bucket.region = call.api.regions.new_upload_region(&bucket.name, &key);
     let id = new_id(call, &bucket);
     let upload = (UPLOAD.to_owned(), id.clone());
     let headers = stored_headers(&call.head.headers).into_iter().chain(acl_header);
+    let headers = headers
+        .chain(lock_header)
+        .chain(encryption::policy_headers(&call.head.headers));
     let canned = input
         .acl
         .map(|acl| (CANNED_ACL.to_owned(), acl.as_str().to_owned()));
@@ -156,20 +168,22 @@ pub(super) async fn create(
         metadata: stored_metadata(input.metadata)?,
         tags,
         checksums: to_stored(algorithm, String::new(), kind),
+        encryption: protection.encryption.clone(),
         ..ObjectVersion::default()
     };
     // Fail now rather than after all parts are uploaded.
     check_version(&pending)?;
     let head = (row(&id, 0)?, Arc::new(pending));
     write_parts(call, &bucket, &key, vec![head], Vec::new()).await?;
-    Ok(S3Response::new(CreateMultipartUploadOutput {
+    let output = CreateMultipartUploadOutput {
         bucket: Some(input.bucket),
         key: Some(input.key),
         upload_id: Some(id),
         checksum_type: input.checksum_algorithm.is_some().then(|| kind.to_owned().into()),
         checksum_algorithm: input.checksum_algorithm,
         ..CreateMultipartUploadOutput::default()
-    }))
+    };
+    Ok(S3Response::with_headers(output, protection.headers()))
 }
 
 /// Writes one part of an in-progress upload.
@@ -177,6 +191,8 @@ struct PartWriter {
     bucket: OpenBucket,
     key: Key,
     row: SubKey,
+    number: u16,
+    protection: Protection,
     algorithm: Algorithm,
     /// Size of the existing part that this write replaces, or zero if the part number is new.
     replaced_bytes: u64,
@@ -184,8 +200,8 @@ struct PartWriter {
 
 impl PartWriter {
     async fn start(call: &Call, name: &str, id: &str, number: i32) -> Result<Self, S3Error> {
-        let number = u32::try_from(number).ok();
-        let max = u32::try_from(limits::UPLOAD_PARTS_MAX).unwrap_or(u32::MAX);
+        let number = u16::try_from(number).ok();
+        let max = u16::try_from(limits::UPLOAD_PARTS_MAX).unwrap_or(u16::MAX);
         let number = number
             .filter(|number| (1..=max).contains(number))
             .ok_or_else(|| {
@@ -193,17 +209,24 @@ impl PartWriter {
                 invalid_argument(detail)
             })?;
         let (bucket, key) = (upload_bucket(call, id).await?, key(name)?);
-        let ((_, upload), next) = open(call, &bucket, &key, id, (number - 1, 1, 0)).await?;
-        let replaced = next.parts.first().filter(|part| part.number == number);
+        let ((_, upload), next) = open(call, &bucket, &key, id, (u32::from(number) - 1, 1, 0)).await?;
+        let replaced = next.parts.first().filter(|part| part.number == u32::from(number));
         call.check_upload(&bucket, &key, &upload)?;
         let algorithm = checksums::stored(&upload.checksums).map(|(algorithm, ..)| algorithm);
+        let protection = Protection::unlock(call, &bucket, &upload, Purpose::Data).await?;
         Ok(Self {
             bucket,
             key,
-            row: row(id, number)?,
+            row: row(id, number.into())?,
+            number,
+            protection,
             algorithm: algorithm.unwrap_or(Algorithm::Crc64Nvme),
             replaced_bytes: replaced.map_or(0, |replaced| replaced.part.size),
         })
+    }
+
+    fn sealer(&self) -> Option<Sealer> {
+        self.protection.sealer(self.number)
     }
 
     fn destination(&self, call: &Call) -> Destination<'_> {
@@ -228,14 +251,16 @@ impl PartWriter {
     ) -> Result<(ETag, Vec<(String, String)>), S3Error> {
         let mut checksums = digests.take_stored(self.algorithm);
         checksums.extend(supplied.and_then(|supplied| digests.take_stored(supplied).into_iter().next()));
-        let part = ObjectVersion {
+        let mut part = ObjectVersion {
             size: stored.size,
             etag: digests.etag(),
             checksums,
             bytes: stored.bytes.clone(),
             ..ObjectVersion::default()
         };
-        let result = (ETag::Strong(part.etag.clone()), part.checksums.clone());
+        let checksums = part.checksums.clone();
+        self.protection.seal_part(&mut part, &stored);
+        let result = (ETag::Strong(part.etag.clone()), checksums);
         let set = vec![(self.row, Arc::new(part))];
         // The upload may have been completed or aborted while the body was arriving.
         let write = (
@@ -264,11 +289,12 @@ pub(super) async fn upload(
         to: writer.destination(call),
         length: input.content_length,
         algorithm: Some(writer.algorithm),
+        sealer: writer.sealer(),
     };
     let (stored, digests, _) = store(call, upload, body, &request).await?;
     let supplied = ExpectedDigests::from_headers(&request.headers)?.algorithm();
+    let mut headers = writer.protection.headers();
     let (etag, sums) = writer.commit(call, stored, digests, supplied).await?;
-    let mut headers = HeaderMap::new();
     add_headers(&sums, &mut headers);
     headers.remove("x-amz-checksum-type");
     let output = UploadPartOutput {
@@ -305,11 +331,14 @@ pub(super) async fn upload_copy(
         },
     };
     let mut sums = BodyHasher::new([writer.algorithm]);
-    let to = writer.destination(call);
-    let stored = copy::store_range(call, &source, &to, range, |bytes: &[u8]| sums.update(bytes)).await?;
+    let (to, headers) = (writer.destination(call), writer.protection.headers());
+    let stored = copy::store_range(call, &source, &to, range, writer.sealer(), |bytes: &[u8]| {
+        sums.update(bytes);
+    })
+    .await?;
     let (etag, sums) = writer.commit(call, stored, sums.finish(), None).await?;
     let sums = checksums::to_dto(&sums);
-    Ok(S3Response::new(UploadPartCopyOutput {
+    let output = UploadPartCopyOutput {
         copy_part_result: Some(CopyPartResult {
             checksum_crc32: sums.checksum_crc32,
             checksum_crc32c: sums.checksum_crc32c,
@@ -321,7 +350,8 @@ pub(super) async fn upload_copy(
         }),
         copy_source_version_id: source.id(),
         ..UploadPartCopyOutput::default()
-    }))
+    };
+    Ok(S3Response::with_headers(output, headers))
 }
 
 /// Reads an upload's head row and all of its parts, including the data of part number

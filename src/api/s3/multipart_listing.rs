@@ -9,6 +9,7 @@ use s3s::{S3Response, S3Result};
 use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Call, OpenBucket, key, time};
 use crate::api::s3::checksums;
+use crate::api::s3::encryption::Protection;
 use crate::api::s3::listing::{self, NameEncoder, PageParams, cursor_after};
 use crate::api::s3::multipart::{open, upload_bucket};
 use crate::model::bucket::ObjectListingKind;
@@ -96,7 +97,8 @@ pub(super) async fn parts(call: &Call, input: ListPartsInput) -> S3Result<S3Resp
         .part_number_marker
         .and_then(|after| u32::try_from(after).ok())
         .unwrap_or(0);
-    let ((_, head), view) = open(call, &bucket, &key, &input.upload_id, (after, limit, 0)).await?;
+    let ((_, head), mut view) = open(call, &bucket, &key, &input.upload_id, (after, limit, 0)).await?;
+    Protection::unlock_parts(call, &bucket, &head, &mut view.parts).await?;
     let checksum = checksums::stored(&head.checksums);
     Ok(S3Response::new(ListPartsOutput {
         checksum_algorithm: checksum

@@ -15,10 +15,11 @@ use crate::api::s3::checksums::{
     Algorithm, BodyDigests, BodyHasher, ExpectedDigests, add_headers, check_length, declared_length,
 };
 use crate::api::s3::conditions::{Conditions, DeleteConditions};
+use crate::api::s3::encryption::Protection;
 use crate::api::s3::errors::{body_signature_error, error, invalid_argument, invalid_request, malformed_xml};
 use crate::api::s3::headers::{parse_date, stored_headers, stored_metadata};
 use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::{acl, lifecycle, tags, versions};
+use crate::api::s3::{acl, lifecycle, lock, tags, versions};
 use crate::model::bucket::Versioning;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, SubKey};
@@ -26,7 +27,7 @@ use crate::model::limits;
 use crate::model::object::{self, NULL_VERSION, ObjectVersion};
 use crate::model::request::{Operation, Precondition, WriteEffect};
 use crate::model::session::SessionToken;
-use crate::objects::{Destination, StoreFailure, Stored};
+use crate::objects::{Destination, Sealer, StoreFailure, Stored};
 
 /// Header that makes a delete conditional on the exact modification time.
 const MODIFIED_HEADER: &str = "x-amz-if-match-last-modified-time";
@@ -38,6 +39,8 @@ pub(super) struct Upload<'a> {
     pub(super) length: Option<i64>,
     /// Checksum algorithm to compute in addition to the client's.
     pub(super) algorithm: Option<Algorithm>,
+    /// Encrypts the body of an SSE-C or SSE-KMS request.
+    pub(super) sealer: Option<Sealer>,
 }
 
 /// Stores a request body and verifies its declared length and checksums.
@@ -63,10 +66,11 @@ pub(super) async fn store<T>(
     let body = body.unwrap_or_else(|| StreamingBlob::from(s3s::Body::empty()));
     let length = declared_length(&request.headers, upload.length);
     let admission = &call.authorized().admission;
-    let storing = call.api.objects.store(
+    let storing = call.api.objects.store_sealed(
         &upload.to,
         length.and_then(|length| u64::try_from(length).ok()),
         body,
+        upload.sealer,
         |bytes: &[u8]| sums.update(bytes),
         admission,
     );
@@ -175,30 +179,31 @@ pub(super) async fn put(
     let acl_header = acl::for_new_object(call, &bucket, &key, &request.headers)?;
     let conditions = Conditions::for_target(call, &request.headers);
     let condition = conditions.for_write(call, target, None).await?;
-    let headers = stored_headers(&request.headers)
-        .into_iter()
-        .chain(acl_header)
-        .collect();
+    let mut headers = stored_headers(&request.headers);
+    headers.extend(acl_header);
+    headers.extend(lock::for_new_object(call, target, &request.headers)?);
     let metadata = stored_metadata(input.metadata.clone())?;
+    let protection = Protection::create(call, &bucket, &request.headers).await?;
     let upload = Upload {
         to: call.destination(&bucket, &key),
         length: input.content_length,
         algorithm: None,
+        sealer: protection.sealer(0),
     };
     let (stored, mut digests, algorithm) = store(call, upload, body, &request).await?;
-    let version = ObjectVersion {
-        is_delete_marker: false,
+    let mut version = ObjectVersion {
         size: stored.size,
         etag: digests.etag(),
         headers,
         metadata,
         checksums: digests.take_stored(algorithm),
-        part_sizes: Vec::new(),
         tags,
         bytes: stored.bytes.clone(),
+        ..ObjectVersion::default()
     };
-    let mut response_headers = HeaderMap::new();
+    let mut response_headers = protection.headers();
     add_headers(&version.checksums, &mut response_headers);
+    protection.seal_object(&mut version, &stored);
     let object = (key.as_str(), version.size, &version.tags[..]);
     let expiration = lifecycle::expiration_header(&bucket, object, call.now());
     let etag = ETag::Strong(version.etag.clone());
@@ -270,12 +275,12 @@ async fn delete_one(
             is_marker,
         });
     };
-    let removal = || Operation::RemoveObjectVersion { id: removed.clone() };
-    let mut applied = call.write(&bucket, &key, vec![(condition, removal())]).await?;
+    let removal = lock::removal(call, (&bucket, &key), &removed, condition);
+    let mut applied = call.write(&bucket, &key, removal).await?;
     let has_removed = applied.iter().any(|applied| applied.version.is_some());
     if !has_removed && let Some(session) = replication_barrier(call, &removed) {
         bucket.session = session;
-        let retry = vec![(Precondition::None, removal())];
+        let retry = lock::removal(call, (&bucket, &key), &removed, Precondition::None);
         applied = call.write(&bucket, &key, retry).await?;
     }
     let is_marker = applied
@@ -363,6 +368,7 @@ pub(super) async fn delete_many(
         };
         let (key, version) = (object.key.as_str(), object.version_id.as_deref());
         let outcome = delete_entry(call, (input.bucket.as_str(), key, version), requested).await;
+        call.log_batch_delete(key, version, outcome.as_ref().err());
         match outcome {
             Ok(_) if is_quiet => {}
             Ok(outcome) => {

@@ -7,13 +7,14 @@ use async_trait::async_trait;
 use s3s::dto;
 use s3s::{S3, S3ErrorCode, S3Request, S3Response, S3Result};
 
+use crate::api::s3::access_log::configuration as logging;
 use crate::api::s3::call::Call;
 use crate::api::s3::documents::{self, Document};
 use crate::api::s3::errors::error;
 use crate::api::s3::notifications;
 use crate::api::s3::{
-    acl, attributes, buckets, completion, copy, listing, multipart, multipart_listing, objects, policy,
-    reading, tags,
+    acl, attributes, buckets, completion, copy, encryption, listing, lock, multipart, multipart_listing,
+    objects, policy, reading, tags,
 };
 
 type Req<T> = S3Request<T>;
@@ -59,6 +60,20 @@ impl S3 for Operations {
         request: Req<dto::PutBucketVersioningInput>,
     ) -> Resp<dto::PutBucketVersioningOutput> {
         buckets::set_versioning(&self.0, request.input).await
+    }
+
+    async fn get_bucket_logging(
+        &self,
+        _: Req<dto::GetBucketLoggingInput>,
+    ) -> Resp<dto::GetBucketLoggingOutput> {
+        logging::get(&self.0).await
+    }
+
+    async fn put_bucket_logging(
+        &self,
+        request: Req<dto::PutBucketLoggingInput>,
+    ) -> Resp<dto::PutBucketLoggingOutput> {
+        logging::set(&self.0, request.input.bucket_logging_status).await
     }
 
     async fn get_bucket_notification_configuration(
@@ -219,7 +234,21 @@ impl S3 for Operations {
         &self,
         _: Req<dto::GetBucketEncryptionInput>,
     ) -> Resp<dto::GetBucketEncryptionOutput> {
-        Err(documents::no_encryption())
+        encryption::bucket_default(&self.0).await
+    }
+
+    async fn put_bucket_encryption(
+        &self,
+        request: Req<dto::PutBucketEncryptionInput>,
+    ) -> Resp<dto::PutBucketEncryptionOutput> {
+        encryption::set_bucket_default(&self.0, &request.input.server_side_encryption_configuration).await
+    }
+
+    async fn delete_bucket_encryption(
+        &self,
+        _: Req<dto::DeleteBucketEncryptionInput>,
+    ) -> Resp<dto::DeleteBucketEncryptionOutput> {
+        self.0.remove(Document::Encryption).await
     }
 
     async fn get_bucket_website(
@@ -246,10 +275,42 @@ impl S3 for Operations {
         &self,
         _: Req<dto::GetObjectLockConfigurationInput>,
     ) -> Resp<dto::GetObjectLockConfigurationOutput> {
-        Err(error(
-            S3ErrorCode::ObjectLockConfigurationNotFoundError,
-            "object lock is not supported",
-        ))
+        lock::configuration(&self.0).await
+    }
+
+    async fn put_object_lock_configuration(
+        &self,
+        request: Req<dto::PutObjectLockConfigurationInput>,
+    ) -> Resp<dto::PutObjectLockConfigurationOutput> {
+        lock::set_configuration(&self.0, request.input.object_lock_configuration).await
+    }
+
+    async fn get_object_retention(
+        &self,
+        request: Req<dto::GetObjectRetentionInput>,
+    ) -> Resp<dto::GetObjectRetentionOutput> {
+        lock::retention(&self.0, request.input).await
+    }
+
+    async fn put_object_retention(
+        &self,
+        request: Req<dto::PutObjectRetentionInput>,
+    ) -> Resp<dto::PutObjectRetentionOutput> {
+        lock::set_retention(&self.0, request.input).await
+    }
+
+    async fn get_object_legal_hold(
+        &self,
+        request: Req<dto::GetObjectLegalHoldInput>,
+    ) -> Resp<dto::GetObjectLegalHoldOutput> {
+        lock::legal_hold(&self.0, request.input).await
+    }
+
+    async fn put_object_legal_hold(
+        &self,
+        request: Req<dto::PutObjectLegalHoldInput>,
+    ) -> Resp<dto::PutObjectLegalHoldOutput> {
+        lock::set_legal_hold(&self.0, request.input).await
     }
 
     async fn put_object(&self, request: Req<dto::PutObjectInput>) -> Resp<dto::PutObjectOutput> {

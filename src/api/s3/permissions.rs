@@ -10,8 +10,9 @@ use serde::de::IntoDeserializer as _;
 use serde::de::value::{Error, StrDeserializer};
 
 use crate::api::access;
-use crate::api::s3::guard;
 use crate::api::s3::headers::{self, header_text};
+use crate::api::s3::{encryption, guard, lock};
+use crate::model::hlc::WallTime;
 use crate::model::ids::Namespace;
 use crate::model::object::{CANNED_ACL, ObjectVersion};
 use crate::model::policy::{ConditionKey, Permission, RequestContext};
@@ -38,6 +39,8 @@ pub(super) struct AccessAttempt<'a> {
     pub(super) headers: Option<&'a HeaderMap>,
     /// ID of the multipart upload that the operation writes to.
     pub(super) upload: Option<&'a str>,
+    /// Condition values of the lock that the request's document sets.
+    pub(super) lock: &'a [(ConditionKey, String)],
 }
 
 /// Parses a permission name.
@@ -65,6 +68,10 @@ pub(super) fn permission(operation: &str, has_version_id: bool) -> Permission {
         "DeleteBucketTagging" => "PutBucketTagging",
         "GetBucketNotificationConfiguration" => "GetBucketNotification",
         "PutBucketNotificationConfiguration" => "PutBucketNotification",
+        "GetBucketEncryption" => "GetEncryptionConfiguration",
+        "PutBucketEncryption" | "DeleteBucketEncryption" => "PutEncryptionConfiguration",
+        "GetObjectLockConfiguration" => "GetBucketObjectLockConfiguration",
+        "PutObjectLockConfiguration" => "PutBucketObjectLockConfiguration",
         "GetBucketCors" => "GetBucketCORS",
         "PutBucketCors" | "DeleteBucketCors" => "PutBucketCORS",
         "DeleteBucketOwnershipControls" => "PutBucketOwnershipControls",
@@ -108,6 +115,7 @@ impl<'a> AccessAttempt<'a> {
             tags: &[],
             headers: None,
             upload: None,
+            lock: &[],
         }
     }
 
@@ -119,8 +127,6 @@ impl<'a> AccessAttempt<'a> {
     ///
     /// A header or parameter is included only if the operation uses it. Otherwise a client could
     /// satisfy a condition by sending a value that has no effect (decision record 0051).
-    /// `s3:x-amz-server-side-encryption` is never set, because server-side encryption is not
-    /// supported.
     pub(super) fn context(&self, head: &Parts) -> RequestContext {
         use ConditionKey::{Acl, Delimiter, MaxKeys, MetadataDirective, Prefix};
         let used: &[ConditionKey] = match self.operation {
@@ -158,9 +164,19 @@ impl<'a> AccessAttempt<'a> {
         let version = self.version.map(|id| (ConditionKey::VersionId, id.to_owned()));
         let mut context = access::policy_context(&head.headers, &head.extensions);
         context.permission = Some(self.permission());
-        context
-            .values
-            .extend(values.chain(version).chain(tag_values(self.tags)));
+        context.values.extend(
+            values
+                .chain(version)
+                .chain(tag_values(self.tags))
+                .chain(self.lock.iter().cloned()),
+        );
+        if matches!(
+            self.operation,
+            "PutObject" | "PostObject" | "CopyObject" | "CreateMultipartUpload"
+        ) {
+            let requested = encryption::policy_headers(headers);
+            context.values.extend(encryption::condition_values(&requested));
+        }
         context
     }
 }
@@ -174,13 +190,17 @@ fn tag_values(tags: &[(String, String)]) -> impl Iterator<Item = (ConditionKey, 
     })
 }
 
-/// Replaces the tags and canned ACL in a policy context with those specified when the multipart
-/// upload was created.
-pub(super) fn set_upload_values(context: &mut RequestContext, upload: &ObjectVersion) {
+/// Replaces the tags, canned ACL, encryption and lock in a policy context with those specified when
+/// the multipart upload was created.
+pub(super) fn set_upload_values(context: &mut RequestContext, upload: &ObjectVersion, now: WallTime) {
     context.values.retain(|(key, _)| !key.describes_new_object());
     let acl = upload.headers.iter().filter(|(name, _)| name == CANNED_ACL);
     let acl = acl.map(|(_, canned)| (ConditionKey::Acl, canned.clone()));
     context.values.extend(acl.chain(tag_values(&upload.tags)));
+    context
+        .values
+        .extend(encryption::condition_values(&upload.headers));
+    context.values.extend(lock::condition_values(upload.lock(), now));
 }
 
 #[cfg(test)]

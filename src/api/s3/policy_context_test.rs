@@ -106,8 +106,8 @@ async fn ignored_headers_do_not_satisfy_a_condition() {
         ("RequestObjectTag/a", "DELETE /photos/k?tagging", tags),
         (
             "x-amz-server-side-encryption",
-            put,
-            ("x-amz-server-side-encryption", "false"),
+            &part,
+            ("x-amz-server-side-encryption", "AES256"),
         ),
     ] {
         let required = json!({"Null": {format!("s3:{key}"): "false"}});
@@ -286,7 +286,7 @@ async fn form_fields_take_effect_or_are_rejected() {
     );
     assert_eq!(posted.header("etag"), stored.header("etag"));
     for (fields, status) in [
-        (&[("x-amz-server-side-encryption-aws-kms-key-id", "a")][..], 501),
+        (&[("x-amz-server-side-encryption-aws-kms-key-id", "a")][..], 400),
         (&[("x-amz-expected-bucket-owner", "ada")], 403),
         (&[("acl", "private\u{e9}")], 400),
         (&[("acl", "public-read"), ("x-amz-acl", "private")], 400),

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use futures_util::TryStreamExt as _;
 use s3s::dto::{
     ChecksumMode, GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput, Metadata, StreamingBlob,
@@ -11,11 +11,12 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
 use crate::api::s3::conditions::{Conditions, Unmet};
+use crate::api::s3::encryption::{Protection, Purpose, unlock_for_read};
 use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request};
 use crate::api::s3::headers::{add_header, http_date, is_valid_header_name, parse_date};
 use crate::api::s3::rewriting::EXPIRES_PARAMETER;
 use crate::api::s3::versions::{require_present, visible_version_id};
-use crate::api::s3::{checksums, conditions, guard, lifecycle, tags};
+use crate::api::s3::{checksums, conditions, guard, lifecycle, lock, tags};
 use crate::model::ids::Key;
 use crate::model::object::{CONTENT_TYPE_DEFAULT, ObjectVersion};
 use crate::model::results::ObjectView;
@@ -26,6 +27,7 @@ struct ObjectRead {
     key: Key,
     has_version_id: bool,
     view: ObjectView,
+    protection: Protection,
     range: Range<u64>,
     headers: HeaderMap,
 }
@@ -80,9 +82,14 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Er
     let (bucket, key) = (call.bucket().await?, key(&input.key)?);
     let id = version_id(input.version_id.as_deref())?;
     let found = call.version(&bucket, &key, id.clone()).await?;
-    let view = require_present(&bucket, found, id.is_some())?;
+    let mut view = require_present(&bucket, found, id.is_some())?;
+    let purpose = match call.head.method == Method::HEAD && input.checksum_mode.is_none() {
+        true => Purpose::Metadata,
+        false => Purpose::Data,
+    };
+    let protection = unlock_for_read(call, &bucket, &mut view.version, purpose).await?;
     let (version, written) = (&view.version, view.written.hlc.wall());
-    let mut headers = HeaderMap::new();
+    let mut headers = protection.headers();
     add_header(&mut headers, "etag", &format!("\"{}\"", version.etag));
     if let Some(modified) = http_date(&time(written)) {
         add_header(&mut headers, "last-modified", &modified);
@@ -107,6 +114,7 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Er
     if input.part_number.is_some() && !version.part_sizes.is_empty() {
         headers.insert("x-amz-mp-parts-count", version.part_sizes.len().into());
     }
+    lock::add_headers(call, (&bucket, &key), &view, &mut headers);
     if !view.tags.is_empty() && tags::check_readable(call, (&bucket, &key), &view, id.is_some()).is_ok() {
         headers.insert("x-amz-tagging-count", view.tags.len().into());
     }
@@ -115,6 +123,7 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Er
         key,
         has_version_id: id.is_some(),
         view,
+        protection,
         range,
         headers,
     })
@@ -238,7 +247,8 @@ pub(super) async fn get(call: &Call, input: GetObjectInput) -> S3Result<S3Respon
     if !object.range.is_empty() {
         let (bucket, version) = (&object.bucket.name, &object.view.version);
         let (objects, admission) = (&call.api.objects, &call.authorized().admission);
-        let opening = objects.open(bucket, &object.key, version, object.range.clone(), admission);
+        let (data_key, range) = (object.protection.data_key.clone(), object.range.clone());
+        let opening = objects.open(bucket, &object.key, version, data_key, range, admission);
         let pieces = opening.await?;
         // Hold the admission permit until the client has received the whole body.
         let admission = admission.clone();

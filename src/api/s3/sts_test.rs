@@ -82,14 +82,14 @@ async fn send_s3(node: &Assembly, key: &str, target: &str, body: &str) -> TestRe
     send_signed(node, key, target, &[], (UNSIGNED, body.to_owned())).await
 }
 
-struct TestCredentials {
+pub(super) struct TestCredentials {
     /// Credentials in the form `ID.SECRET`.
     key: String,
     token: String,
 }
 
 impl TestCredentials {
-    async fn new(node: &Assembly, key: &str, parameters: &str) -> Self {
+    pub(super) async fn new(node: &Assembly, key: &str, parameters: &str) -> Self {
         Self::from_response(&assume(node, key, parameters).await.expect(200))
     }
 
@@ -108,7 +108,7 @@ impl TestCredentials {
         send_signed(node, key, target, &headers, (UNSIGNED, body.to_owned())).await
     }
 
-    async fn call(&self, node: &Assembly, target: &str) -> TestResponse {
+    pub(super) async fn call(&self, node: &Assembly, target: &str) -> TestResponse {
         self.send(node, target, &[], "").await
     }
 }

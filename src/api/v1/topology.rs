@@ -30,6 +30,15 @@ struct Topology {
     dev: bool,
     /// This region and the regions that it replicates with, sorted by name.
     regions: Vec<TopologyRegion>,
+    placements: Vec<TopologyPlacement>,
+}
+
+/// A set of regions to which namespaces and buckets can be confined.
+#[derive(Debug, Serialize, ToSchema)]
+struct TopologyPlacement {
+    name: String,
+    /// The regions that serve the placement's data.
+    regions: Vec<String>,
 }
 
 /// A region, as seen by the responding node.
@@ -40,6 +49,9 @@ struct TopologyRegion {
     reachable: bool,
     /// URLs of the region's nodes in regions.toml. They may be unreachable from the client.
     endpoints: Vec<String>,
+    /// The region's hubs in order of preference; absent if the region is part of the mesh.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    hubs: Vec<String>,
 }
 
 async fn get(api: &DataApi) -> HttpResult {
@@ -48,12 +60,22 @@ async fn get(api: &DataApi) -> HttpResult {
     regions.sort_unstable();
     let describe = |region: RegionId| {
         let nodes = api.settings.node_urls.iter().filter(|(id, _)| *id == region);
+        let hubs = api.relay.router.peers.routing.layout.hubs_of(region);
         TopologyRegion {
+            hubs: hubs.iter().map(ToString::to_string).collect(),
             region: region.to_string(),
             reachable: api.relay.can_reach(Target { region, node: None }),
             endpoints: nodes.map(|(_, url)| url.clone()).collect(),
         }
     };
+    let list = api.relay.router.peers.list();
+    let placements = list.placements().iter().map(|placement| TopologyPlacement {
+        name: placement.id.name.to_string(),
+        regions: placement
+            .serving_regions()
+            .map(|region| region.to_string())
+            .collect(),
+    });
     Ok(responses::uncached(responses::json(&Topology {
         cluster: api.identity.cluster.to_string(),
         region: api.identity.region.to_string(),
@@ -61,5 +83,6 @@ async fn get(api: &DataApi) -> HttpResult {
         version: env!("CARGO_PKG_VERSION"),
         dev: api.relay.is_dev(),
         regions: regions.into_iter().map(describe).collect(),
+        placements: placements.collect(),
     })))
 }

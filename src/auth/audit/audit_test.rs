@@ -264,12 +264,13 @@ async fn rollback_is_detected_from_the_published_head() {
     let copy = fs::read(&fixture.files()[0]).unwrap();
     log.record_intent(NOON, &call("key.create", "eve")).await.unwrap();
     let head = log.head().await.unwrap();
+    assert!(!head.contains("\"eve\""), "all regions store the head: {head}");
     assert_eq!(log.find_missing_head(&head).unwrap(), None);
     fs::write(&fixture.files()[0], copy).unwrap();
     let log = fixture.open(true);
     assert_eq!(log.find_missing_head(&head).unwrap(), Some(2));
     assert_eq!(
-        log.find_missing_head(&head.replace("eve", "eva")).unwrap(),
+        log.find_missing_head(&head.replace("noted", "forged")).unwrap(),
         None,
         "a forged head is ignored"
     );

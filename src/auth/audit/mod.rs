@@ -225,12 +225,23 @@ impl AuditLog {
         }
     }
 
-    /// Syncs the log and returns its last line. Returns `None` if the log is empty or cannot be
-    /// written.
+    /// Syncs the log and returns its head, or `None` if the log is empty or cannot be written.
+    ///
+    /// The head has the format of a line, with the last line's sequence number and, in `previous`,
+    /// its hash. The head omits the request, whose key may be confined to a placement.
     pub async fn head(&self) -> Option<String> {
         let (sender, receiver) = oneshot::channel();
         self.messages.send(Message::Head(sender)).await.ok()?;
-        receiver.await.ok().flatten()
+        let text = receiver.await.ok()??;
+        let last: Line = serde_json::from_str(&text).ok()?;
+        let head = Line {
+            call: Call::internal_event("audit.head", last.sequence),
+            outcome: "noted".to_owned(),
+            previous: line::hash(text.as_bytes()),
+            ..last
+        };
+        let auth_key = self.shared.settings.lock().auth_key.clone();
+        Some(head.seal(auth_key.as_deref()))
     }
 
     /// Returns up to `limit` matching lines that precede `before`. The scan is bounded, so a page
@@ -247,8 +258,8 @@ impl AuditLog {
         tail::read(&self.shared.dir, before, limit, matches)
     }
 
-    /// Checks that the log still contains `head`, a line that this node previously published as its
-    /// last line. Returns the line's sequence number if the line is missing. Blocks on disk I/O.
+    /// Checks that the log still contains the line of a head that this node previously published.
+    /// Returns the line's sequence number if the line is missing. Blocks on disk I/O.
     ///
     /// # Errors
     /// Fails if the files cannot be read.
@@ -269,9 +280,10 @@ impl AuditLog {
             return Ok(None);
         };
         let text = fs::read(path)?;
+        let start = format!("{{\"sequence\":{},", line.sequence);
         let has_line = text
             .split(|byte| *byte == b'\n')
-            .any(|other| other == head.as_bytes());
+            .any(|other| other.starts_with(start.as_bytes()) && line::hash(other) == line.previous);
         Ok((!has_line).then_some(line.sequence))
     }
 

@@ -47,7 +47,7 @@ fn read_error(dir: PathBuf, source: io::Error) -> AuditError {
     AuditError::Read { dir, source }
 }
 
-/// Verifies the audit log in a node's data directory. `heads` are the last lines that nodes have
+/// Verifies the audit log in a node's data directory. `heads` are the log heads that nodes have
 /// previously published to the cluster.
 ///
 /// Without the cluster's `auth.key`, proofs are not checked, so an attacker who rewrote all lines
@@ -84,7 +84,8 @@ pub(super) fn verify_proof(auth_key: &AuthKey, text: &str) -> Option<bool> {
 #[derive(Default)]
 struct LogVerifier<'a> {
     auth_key: Option<&'a AuthKey>,
-    heads: BTreeMap<(NodeId, u64), &'a str>,
+    /// Hashes of the lines that were published as heads.
+    heads: BTreeMap<(NodeId, u64), String>,
     /// Sequence number and contents of the last line.
     last: Option<(u64, Vec<u8>)>,
     /// Number of unverifiable lines at the start of the log, before the first line with a valid
@@ -100,12 +101,12 @@ struct LogVerifier<'a> {
 }
 
 impl<'a> LogVerifier<'a> {
-    fn new(auth_key: Option<&'a AuthKey>, heads: &'a [String]) -> Self {
+    fn new(auth_key: Option<&'a AuthKey>, heads: &[String]) -> Self {
         let is_genuine =
             |text: &&String| auth_key.is_none_or(|auth_key| verify_proof(auth_key, text) != Some(false));
         let heads = heads.iter().filter(is_genuine).filter_map(|text| {
             let line: Line = serde_json::from_str(text).ok()?;
-            Some(((line.node, line.sequence), text.as_str()))
+            Some(((line.node, line.sequence), line.previous))
         });
         Self {
             auth_key,
@@ -146,7 +147,7 @@ impl<'a> LogVerifier<'a> {
         if self
             .heads
             .get(&(line.node, sequence))
-            .is_some_and(|known| *known != text)
+            .is_some_and(|known| *known != hash(text.as_bytes()))
         {
             return Err(format!(
                 "line {sequence} was changed, or the log was rewritten: it differs from the head \

@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use crate::auth::oidc::http::{self, BoxError};
+use crate::auth::http::{self, BoxError};
 use crate::config::oidc::OidcConfig;
 use crate::model::ids::ProviderName;
 use crate::transport::certificates::{Overwrite, write_atomic};
@@ -114,11 +114,11 @@ impl Discovery {
             "{}/.well-known/openid-configuration",
             config.issuer.trim_end_matches('/')
         );
-        let mut metadata: Metadata = http::get(config, &url).await?;
+        let mut metadata: Metadata = http::get(config.ca_file.as_deref(), &url).await?;
         if metadata.issuer != config.issuer {
             return Err(format!("oidc.issuer must equal the reported issuer {:?}", metadata.issuer).into());
         }
-        let KeySet { keys } = http::get(config, &metadata.jwks_uri).await?;
+        let KeySet { keys } = http::get(config.ca_file.as_deref(), &metadata.jwks_uri).await?;
         metadata.keys = keys;
         let (file, text) = (self.file.clone(), serde_json::to_string(&metadata)?);
         *self.cached.write() = Some(Arc::new(metadata));

@@ -4,7 +4,6 @@
 //! Tokens are verified against cached keys, so valid tokens keep working while a provider is down.
 
 mod discovery;
-mod http;
 mod jwt;
 mod provider;
 

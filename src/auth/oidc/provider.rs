@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use hyper::http::response::Parts;
 use hyper::{Method, Request, header};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use url::Url;
 
+use crate::auth::http::{self, BoxError};
 use crate::auth::new_secret;
 use crate::auth::oidc::OidcError;
 use crate::auth::oidc::discovery::{Discovery, Metadata};
-use crate::auth::oidc::http::{self, BoxError};
 use crate::auth::oidc::jwt::Jwt;
 use crate::auth::session::{Parent, Session, Ticket, User};
 use crate::config::oidc::{OidcConfig, secure_url};
@@ -298,7 +299,13 @@ impl Provider {
         } else {
             body = format!("{body}&client_id={id}");
         }
-        let (status, body) = http::send(&self.config, &metadata.token_endpoint, request, body).await?;
+        let (Parts { status, .. }, body) = http::send(
+            self.config.ca_file.as_deref(),
+            &metadata.token_endpoint,
+            request,
+            body,
+        )
+        .await?;
         match (status.as_u16(), serde_json::from_slice::<TokenResponse>(&body)) {
             (200, Ok(tokens)) => Ok(tokens),
             (400..=403, Ok(tokens)) if tokens.error.is_some() => Ok(tokens),

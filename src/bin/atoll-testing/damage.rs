@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use atoll::model::digest::{DigestSum, RowHasher};
 use atoll::model::ids::{Key, Namespace, PartitionId};
-use atoll::model::placement::partition_of;
+use atoll::model::partitioning::partition_of;
 use atoll::model::record::{RecordId, RecordType};
 use atoll::model::rows::Row;
 use atoll::ports::store::{Durability, Family, Store, WriteSet};

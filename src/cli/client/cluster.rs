@@ -10,6 +10,7 @@ use super::{Client, ClientError, Request, RequestPath, WithRawJson};
 use crate::api::v1::cluster::audit::AuditHeads;
 use crate::api::v1::cluster::configuration::Configuration;
 use crate::api::v1::cluster::digest::Digest;
+use crate::api::v1::cluster::encryption::NodeEncryption;
 use crate::api::v1::cluster::keys::AccessKeys;
 use crate::api::v1::cluster::missing_objects::MissingObjectPage;
 use crate::api::v1::cluster::nodes::Nodes;
@@ -17,6 +18,7 @@ use crate::api::v1::cluster::recovery::Recovery;
 use crate::api::v1::cluster::regions::Regions;
 use crate::api::v1::cluster::scrub::Scrub;
 use crate::api::v1::cluster::workers::Workers;
+use crate::health::status::PlacementStatus;
 use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
 
 const ATOLL_SESSION: &str = "atoll-session";
@@ -45,6 +47,8 @@ pub(crate) struct NodeStatus {
     pub(crate) leaderless: Vec<LeaderlessStatus>,
     #[serde(default)]
     pub(crate) peers: Vec<PeerStatus>,
+    #[serde(default)]
+    pub(crate) placements: Vec<PlacementStatus>,
 }
 
 /// The tombstones that are waiting to be purged, as listed in a [`NodeStatus`].
@@ -83,6 +87,9 @@ pub(crate) struct PeerStatus {
     pub(crate) state: Option<String>,
     /// `up`, `down`, `paused` or `quarantined`.
     pub(crate) link: String,
+    /// The hubs on the route to the peer, nearest first.
+    #[serde(default)]
+    pub(crate) via: Vec<String>,
     pub(crate) rtt_ms: Option<f64>,
     /// Replication lag behind the peer; 0 when idle and caught up.
     pub(crate) lag_ms: Option<f64>,
@@ -243,18 +250,59 @@ impl Client {
     }
 
     /// Adds a region. `nodes` is a comma-separated list of `NAME=HOST:PORT`.
-    pub(crate) async fn add_region(&self, region: RegionId, nodes: Option<&str>) -> Result<(), ClientError> {
+    pub(crate) async fn add_region(
+        &self,
+        region: RegionId,
+        nodes: Option<&str>,
+        role: &[(&'static str, String)],
+    ) -> Result<(), ClientError> {
         let path = RequestPath::new("/v1/cluster/regions")
             .query("region", region.as_str())
             .query_optional("nodes", nodes);
+        let path = role
+            .iter()
+            .fold(path, |path, (name, value)| path.query(name, value));
         let operation = || format!("add region {region}");
         self.send(Request::new(Method::POST, path), &operation).await?;
         Ok(())
     }
 
+    /// Changes a region's role. `action` is `promote` or `demote`.
+    pub(crate) async fn set_role(
+        &self,
+        region: RegionId,
+        action: &str,
+        query: &[(&'static str, String)],
+    ) -> Result<(), ClientError> {
+        let path = RequestPath::new("/v1/cluster/regions")
+            .segment(region.as_str())?
+            .segment(action)?;
+        let path = query
+            .iter()
+            .fold(path, |path, (name, value)| path.query(name, value));
+        let operation = || format!("{action} region {region}");
+        self.send(Request::new(Method::POST, path), &operation)
+            .await
+            .map(drop)
+    }
+
     pub(crate) async fn workers(&self) -> Result<WithRawJson<Workers>, ClientError> {
         let path = RequestPath::new("/v1/cluster/workers");
         self.request_json(Method::GET, path, "list the workers").await
+    }
+
+    /// Returns the state of the node's encryption at rest.
+    pub(crate) async fn encryption(&self) -> Result<WithRawJson<NodeEncryption>, ClientError> {
+        let path = RequestPath::new("/v1/cluster/encryption");
+        self.request_json(Method::GET, path, "get the encryption state")
+            .await
+    }
+
+    /// Wraps the node's data key with its current root key.
+    pub(crate) async fn rewrap(&self, force: bool) -> Result<WithRawJson<NodeEncryption>, ClientError> {
+        let path = RequestPath::new("/v1/cluster/encryption/rewrap");
+        let path = path.query_optional("force", force.then_some("true"));
+        self.request_json(Method::POST, path, "rewrap the data key").await
     }
 
     /// Returns the node's scrub progress.

@@ -3,7 +3,7 @@
 use hyper::Method;
 use serde_json::{Map, Value};
 
-use super::types::{NamespaceUse, Namespaces};
+use super::types::Namespaces;
 use super::{Client, ClientError, Request, RequestPath};
 
 impl Client {
@@ -44,8 +44,8 @@ impl Client {
     }
 
     /// Lists the namespaces and their usage.
-    pub(crate) async fn namespaces(&self) -> Result<Vec<NamespaceUse>, ClientError> {
-        Ok(self.list_namespaces("list the namespaces").await?.usage)
+    pub(crate) async fn namespaces(&self) -> Result<Namespaces, ClientError> {
+        self.list_namespaces("list the namespaces").await
     }
 
     /// Returns the node's S3 endpoint, or `None` if it does not serve S3.

@@ -25,6 +25,10 @@ pub(crate) fn hint(error: &ClientError) -> Option<String> {
 
 fn problem_hint(problem: &Problem) -> Option<String> {
     let hint = match problem.code.as_str() {
+        _ if problem.is_redirect() => {
+            "repeat the command with --endpoint (or --s3-endpoint) set to a node in the placement; \
+             credentials are never sent to the target of a redirect"
+        }
         "InvalidBucketName" => "use 3 to 63 lowercase letters, digits, hyphens and dots",
         "unavailable" if problem.detail.contains("\"force\": true") => "on the command line, use --force",
         "unavailable" => "see `atoll status`",

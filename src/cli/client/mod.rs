@@ -12,6 +12,7 @@ mod departures;
 mod erasures;
 mod hint;
 pub(crate) mod options;
+pub(crate) mod placements;
 pub(crate) mod s3;
 pub(crate) mod sso;
 pub(crate) mod types;
@@ -80,7 +81,7 @@ impl Client {
             value.set_sensitive(true);
             client.headers.insert(AUTHORIZATION, value);
         }
-        Ok(client)
+        Ok(client.in_placement(options.placement))
     }
 
     /// Creates a client that sends no `Authorization` header.
@@ -142,5 +143,6 @@ fn default_headers(options: &RequestOptions) -> Result<HeaderMap, ClientError> {
     insert("atoll-timeout-ms", Some(&options.timeout_ms.to_string()))?;
     insert("atoll-consistency", options.consistency.map(Consistency::as_str))?;
     insert("atoll-session", options.session.as_deref())?;
+    insert("atoll-expect-region", options.expect_region.as_deref())?;
     Ok(headers)
 }

@@ -9,6 +9,7 @@ use clap::builder::OsStringValueParser;
 
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::model::limits::REQUEST_TIMEOUT_MS_MAX;
+use crate::model::placement::PlacementName;
 
 pub(crate) use atoll_client::Consistency;
 
@@ -23,6 +24,16 @@ pub(crate) struct RequestOptions {
     /// sees at least the same state
     #[arg(long, value_name = "TOKEN", global = true, help_heading = "Connection")]
     pub(crate) session: Option<String>,
+
+    /// Fail without effect if the endpoint leads to another region. Use with a global DNS name,
+    /// because idempotency keys are local to a region
+    #[arg(long, value_name = "REGION", global = true, help_heading = "Connection")]
+    pub(crate) expect_region: Option<String>,
+
+    /// Placement of a new namespace or bucket, or the placement that a listing or a cluster command
+    /// applies to; `global` selects the data that all regions store
+    #[arg(long, value_name = "NAME", global = true, help_heading = "Connection")]
+    pub(crate) placement: Option<PlacementName>,
 
     /// Log in as an admin with the cluster's auth.key [default: the key in ATOLL_KEY, or the key
     /// saved by `atoll login`]
@@ -109,6 +120,8 @@ impl RequestOptions {
         Self {
             consistency: None,
             session: None,
+            placement: None,
+            expect_region: None,
             auth_key: None,
             key: None,
             timeout_ms: 5000,

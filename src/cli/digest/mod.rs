@@ -14,7 +14,7 @@ use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
 use crate::cli::error::{CliError, Outcome};
-use crate::cli::survey::{self, SurveyResult};
+use crate::cli::survey::{self, SurveyResult, SurveyTarget};
 use crate::cli::text;
 use compare::{Comparison, Verdict, compare};
 
@@ -34,6 +34,8 @@ const ROOT_DIGITS_SHOWN: usize = 12;
 
 Regions without an endpoint are queried through one of the given nodes, and are reported as unreachable if their link to that node is down or paused.
 
+Each placement is compared among its own regions. --placement restricts the check to one placement.
+
 Exits with 0 only if all regions responded and are equal, and with 1 otherwise. While clients are writing, regions differ by the changes in flight. A partition is reported as diverged only if it differs between regions that have applied the same changes.")]
 pub(crate) struct DigestArgs {
     #[command(flatten)]
@@ -52,23 +54,73 @@ struct Survey {
 
 /// Runs `digest`.
 pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<Outcome, CliError> {
-    let nodes = survey::prepare(&args.survey, context)?;
+    let nodes = survey::prepare(&args.survey, context).await?;
     let deadline = args
         .wait
         .map(|seconds| tokio::time::Instant::now() + Duration::from_secs(seconds));
-    let (survey, comparison) = loop {
-        let fetch = async |client: &Client, region: Option<&str>| client.digest(region).await;
-        let survey = Survey::from_responses(survey::query_all(&nodes, fetch).await);
-        let comparison = compare(&survey.digests, survey.missing.len());
-        let may_wait = deadline.is_some_and(|deadline| tokio::time::Instant::now() < deadline);
-        if comparison.verdict == Verdict::Equal || !may_wait {
-            break (survey, comparison);
+    let selected = context.connection.options.placement;
+    loop {
+        let mut report = Report::fetch(&nodes, selected.is_some_and(|name| !name.is_global())).await;
+        if selected.is_none() {
+            report.add_placements(&nodes).await;
+        }
+        let is_equal = report.json["equal"] == true;
+        if is_equal || deadline.is_none_or(|deadline| tokio::time::Instant::now() >= deadline) {
+            context.show(&report.json, &report.lines.join("\n"))?;
+            return Ok(Outcome::from(is_equal));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    };
-    let lines = describe(&survey, &comparison);
-    context.show(&as_json(&survey, &comparison), &lines.join("\n"))?;
-    Ok(Outcome::from(comparison.verdict == Verdict::Equal))
+    }
+}
+
+/// The output of one round of comparisons.
+struct Report {
+    lines: Vec<String>,
+    json: Value,
+}
+
+impl Report {
+    async fn fetch(nodes: &[SurveyTarget], is_placement: bool) -> Self {
+        let fetch = async |client: &Client, region: Option<&str>| client.digest(region).await;
+        let survey = Survey::from_responses(survey::query_all(nodes, fetch).await);
+        let mut comparison = compare(&survey.digests, survey.missing.len());
+        // A placement with one region must not prevent the cluster from being reported as equal.
+        if is_placement && survey.digests.len() == 1 && survey.missing.is_empty() {
+            comparison.verdict = Verdict::Equal;
+        }
+        Self {
+            lines: describe(&survey, &comparison),
+            json: as_json(&survey, &comparison),
+        }
+    }
+
+    /// Compares each placement among its regions, and includes the results in the verdict.
+    async fn add_placements(&mut self, nodes: &[SurveyTarget]) {
+        let placements = survey::placements(nodes).await.unwrap_or_else(|error| {
+            if self.json["equal"] == true {
+                self.json["equal"] = Value::Null;
+                self.lines.push(format!("unknown: {error}"));
+            }
+            Vec::new()
+        });
+        for placement in &placements {
+            let report = Self::fetch(&survey::within(nodes, placement), true).await;
+            if self.json["equal"] == true || report.json["equal"] == false {
+                self.json["equal"] = report.json["equal"].clone();
+            }
+            self.lines.push(format!("\nplacement {}", placement.name));
+            self.lines.extend(report.lines);
+            self.json["placements"][placement.name.as_str()] = report.json;
+        }
+        if !placements.is_empty() {
+            let verdict = match self.json["equal"].as_bool() {
+                Some(true) => "equal",
+                Some(false) => "NOT equal",
+                None => "unknown",
+            };
+            self.lines.push(format!("\noverall: {verdict}"));
+        }
+    }
 }
 
 impl Survey {

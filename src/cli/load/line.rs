@@ -21,6 +21,7 @@ pub(crate) enum LineType {
     Flag,
     Set,
     Map,
+    BoundedCounter,
 }
 
 /// A record, one of its siblings, or some of its members or fields.
@@ -32,6 +33,9 @@ pub(crate) struct Line {
     /// The text of a register, the value of a counter or the state of a flag.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) value: Option<Box<RawValue>>,
+    /// The floor of a bounded counter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) floor: Option<i64>,
     /// The value of a register that is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) value_base64: Option<String>,
@@ -81,6 +85,10 @@ struct Operation<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     enabled: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    floor: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     set: Option<&'a BTreeMap<String, Box<RawValue>>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl_seconds: Option<u64>,
@@ -93,6 +101,7 @@ impl Line {
             r#type,
             key: key.to_owned(),
             value: None,
+            floor: None,
             value_base64: None,
             content_type: None,
             sibling: false,
@@ -131,7 +140,8 @@ impl Line {
             }
         }
         // Resetting the counter first makes the addition safe to repeat.
-        let reset = (self.r#type == LineType::Counter).then(|| self.blank("delete"));
+        let reset =
+            matches!(self.r#type, LineType::Counter | LineType::BoundedCounter).then(|| self.blank("delete"));
         let operations: Vec<_> = reset.into_iter().chain([write]).collect();
         let body = serde_json::to_vec(&BTreeMap::from([("operations", operations)]));
         Ok(Some(body.expect("operations are plain data with string keys")))
@@ -165,6 +175,14 @@ impl Line {
                     ..self.blank("add")
                 }),
                 "a counter needs only `value`, a signed 64-bit integer",
+            ),
+            LineType::BoundedCounter => (
+                self.parsed().map(|value| Operation {
+                    value: Some(value),
+                    floor: self.floor,
+                    ..self.blank("create")
+                }),
+                "a bounded counter needs `value`, a signed 64-bit integer",
             ),
             LineType::Flag => (
                 self.parsed().map(|value| Operation {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::cli::client::{Client, ClientError};
 use crate::model::ids::{Key, Namespace, PartitionCount};
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 
 /// Sentinel in the leader cache. The partition's leader is either unknown or not one of the target
 /// nodes.

@@ -54,7 +54,8 @@ pub(crate) struct ServeArgs {
     /// Start a new incarnation of the region
     ///
     /// A region does this automatically when its data directories may have been restored from a
-    /// snapshot. Use this option only if `atoll status` recommends it.
+    /// snapshot. Use this option if `atoll status` recommends it, or after restoring a snapshot of
+    /// a region that has bounded counters, whose rights it freezes.
     #[arg(long)]
     new_incarnation: bool,
     /// Start with no data, to bootstrap a new cluster before all regions are running

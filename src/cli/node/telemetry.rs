@@ -33,7 +33,7 @@ pub(crate) struct TelemetryArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Format {
+pub(crate) enum Format {
     /// Human-readable lines
     Text,
     /// One JSON object per line; events of a traced request include its `trace_id` in `span`

@@ -1,8 +1,10 @@
 //! `atoll verify`: checks the data directory of a stopped node, or the objects of a running
 //! cluster.
 
-use std::path::PathBuf;
+use std::error::Error;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -13,11 +15,13 @@ use crate::cli::error::CliError;
 use crate::cli::node::fail;
 use crate::cli::output::print_line;
 use crate::cli::{client_command, missing_objects};
+use crate::config::ClusterConfig;
 use crate::model::ids::SubKey;
+use crate::model::placement::CopyId;
 use crate::model::record::RowId;
-use crate::node::init_telemetry;
-use crate::node::verify::{VerifyReport, verify};
-use crate::storage::permissions;
+use crate::node::verify::{VerifyReport, placement_copies, verify};
+use crate::node::{init_telemetry, load_cipher};
+use crate::storage::{Cipher, is_encrypted, permissions};
 
 /// Arguments of `atoll verify`.
 #[derive(Debug, Args)]
@@ -45,9 +49,35 @@ pub(crate) struct VerifyArgs {
     /// Grace period for unused chunks: `garbage_grace_ms` in regions.toml
     #[arg(long, value_name = "MS", default_value_t = 86_400_000, requires = "data")]
     garbage_grace_ms: u64,
+    /// Cluster configuration file with the root key of an encrypted data directory
+    #[arg(long, value_name = "FILE", default_value = "regions.toml", requires = "data")]
+    config: PathBuf,
+    /// Directory with the files that the `encryption` table names [default: `certs` next to the
+    /// configuration file]
+    #[arg(long, value_name = "DIR", requires = "data")]
+    certs: Option<PathBuf>,
 }
 
 impl VerifyArgs {
+    /// Returns the cipher of the data directory, or `None` if the directory is not encrypted.
+    fn cipher(&self, data: &Path) -> Result<Option<Arc<Cipher>>, Box<dyn Error>> {
+        if !is_encrypted(data) {
+            return Ok(None);
+        }
+        let Some(config) = ClusterConfig::load(&self.config)?.encryption else {
+            // Opening the store reports the missing key.
+            return Ok(None);
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let certs = self
+            .certs
+            .clone()
+            .unwrap_or_else(|| self.config.with_file_name("certs"));
+        Ok(Some(runtime.block_on(load_cipher(&config, data, &certs))?))
+    }
+
     /// Verifies the data directory or the cluster, prints the report and returns the exit code.
     pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
         let Some(data) = &self.data else {
@@ -59,6 +89,10 @@ impl VerifyArgs {
         if let Err(error) = permissions::check_owner(data) {
             return fail(&error);
         }
+        let cipher = match self.cipher(data) {
+            Ok(cipher) => cipher,
+            Err(error) => return fail(&*error),
+        };
         let _logs = init_telemetry(false);
         let bar = ProgressBar::new_spinner();
         if let Ok(style) = ProgressStyle::with_template("{spinner} partition {pos} done, {elapsed}") {
@@ -66,35 +100,62 @@ impl VerifyArgs {
         }
         bar.enable_steady_tick(Duration::from_millis(200));
         let grace = Duration::from_millis(self.garbage_grace_ms);
-        let result = verify(data, grace, |partition| {
-            bar.set_position(u64::from(partition.0));
+        let check = |dir: &Path| {
+            // The copy of a placement is encrypted only when its engine starts.
+            let cipher = cipher.clone().filter(|_| is_encrypted(dir));
+            verify(dir, cipher, grace, |partition| {
+                bar.set_position(u64::from(partition.0));
+            })
+        };
+        let result = check(data).and_then(|report| {
+            let mut copies = Vec::new();
+            for (copy, dir) in placement_copies(data)? {
+                copies.push((copy, check(&dir)?));
+            }
+            Ok((report, copies))
         });
         bar.finish_and_clear();
         match result {
-            Ok(report) => show(&report, self.strict, connection.json),
+            Ok((report, copies)) => show(&report, &copies, self.strict, connection.json),
             Err(error) => fail(&error),
         }
     }
 }
 
-fn show(report: &VerifyReport, is_strict: bool, as_json: bool) -> ExitCode {
-    let passed = report.passed(is_strict);
+fn to_json(report: &VerifyReport, passed: bool) -> serde_json::Value {
+    let (identity, chunks) = (&report.identity, &report.chunks);
+    serde_json::json!({
+        "region": identity.region, "node": identity.node,
+        "rows": report.rows, "records": report.records, "log_entries": report.log_entries, "chunks": chunks.stored,
+        "corrupt_chunks": chunks.corrupt, "missing_chunks": chunks.missing, "unused_chunks": chunks.unused,
+        "chunks_without_owner": chunks.without_owner,
+        "incomplete_objects": incomplete_objects(report).map(|(bucket, key, version)| {
+            serde_json::json!({"bucket": bucket, "key": key, "version": version})
+        }).collect::<Vec<_>>(),
+        "incomplete_objects_truncated": chunks.has_more_incomplete,
+        "ok": passed, "findings": report.findings,
+    })
+}
+
+fn show(
+    report: &VerifyReport,
+    copies: &[(CopyId, VerifyReport)],
+    is_strict: bool,
+    as_json: bool,
+) -> ExitCode {
+    let passed = report.passed(is_strict) && copies.iter().all(|(_, report)| report.passed(is_strict));
+    let (mut json, mut sections) = (to_json(report, passed), vec![describe(report, is_strict)]);
+    for (copy, report) in copies {
+        json["placements"][copy.to_string()] = to_json(report, report.passed(is_strict));
+        sections.push(format!("placements/{copy}\n{}", describe(report, is_strict)));
+    }
+    if !copies.is_empty() {
+        sections.push(format!("overall: {}", if passed { "passed" } else { "FAILED" }));
+    }
     let text = if as_json {
-        let (identity, chunks) = (&report.identity, &report.chunks);
-        serde_json::json!({
-            "region": identity.region, "node": identity.node,
-            "rows": report.rows, "records": report.records, "log_entries": report.log_entries, "chunks": chunks.stored,
-            "corrupt_chunks": chunks.corrupt, "missing_chunks": chunks.missing, "unused_chunks": chunks.unused,
-            "chunks_without_owner": chunks.without_owner,
-            "incomplete_objects": incomplete_objects(report).map(|(bucket, key, version)| {
-                serde_json::json!({"bucket": bucket, "key": key, "version": version})
-            }).collect::<Vec<_>>(),
-            "incomplete_objects_truncated": chunks.has_more_incomplete,
-            "ok": passed, "findings": report.findings,
-        })
-        .to_string()
+        json.to_string()
     } else {
-        describe(report, is_strict)
+        sections.join("\n\n")
     };
     // The exit code reports the result even if stdout is closed.
     match print_line(&text) {

@@ -25,6 +25,7 @@ use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::lock::ObjectLockArgs;
 use crate::cli::{limits, text};
 use crate::model::access::AccessKeyId;
 use checksum::{Checksum, Kind};
@@ -130,6 +131,8 @@ enum S3Command {
         /// BUCKET/KEY
         object: ObjectName,
     },
+    /// Change the retention or legal hold of an object; `stat` shows them
+    Lock(ObjectLockArgs),
     /// Delete objects
     Rm {
         /// BUCKET/KEY
@@ -173,6 +176,10 @@ pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Outco
             });
             context.show(&metadata, &lines.collect::<Vec<_>>().join("\n"))?;
             Ok(Outcome::Success)
+        }
+        S3Command::Lock(args) => {
+            require_key(&args.object)?;
+            args.run(s3).await.map(|()| Outcome::Success)
         }
         S3Command::Rm { object, recursive } => {
             if !recursive {

@@ -37,6 +37,9 @@ pub(crate) struct GetArgs {
     /// keep siblings)
     #[arg(long, value_name = "FILE")]
     context_file: Option<PathBuf>,
+    /// Return concurrent versions without running the namespace's merge handler
+    #[arg(long)]
+    siblings: bool,
 }
 
 /// Runs `get`.
@@ -44,7 +47,7 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<Outcome,
     let client = context.connection.client()?;
     let key = text::escape(args.record.key.as_str());
     let namespace = &args.record.namespace;
-    let response = client.register_get(args.record.name()).await?;
+    let response = client.register_get(args.record.name(), args.siblings).await?;
     let causal_context = match &response {
         Some(RegisterResponse::Value(value)) => value.receipt.context.as_deref(),
         Some(RegisterResponse::Siblings(siblings)) => Some(siblings.context.as_str()),
@@ -67,6 +70,9 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<Outcome,
             Ok(Outcome::Success)
         }
         Some(RegisterResponse::Siblings(siblings)) => {
+            if let Some(error) = &siblings.merge_error {
+                note(&format!("atoll: {}", text::escape(&error.detail)));
+            }
             if context.connection.json {
                 context.output.json(&siblings)?;
             } else {
@@ -91,6 +97,7 @@ fn value_as_json(value: &RegisterValue) -> serde_json::Value {
         "version": value.receipt.version,
         "session": value.receipt.session,
         "context": value.receipt.context,
+        "merged_by": value.merged_by,
         "content_type": value.content_type,
         "value_base64": STANDARD.encode(&value.bytes),
     })

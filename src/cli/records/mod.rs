@@ -1,6 +1,7 @@
 //! Commands that read and write each record type. To add a type, extend `RecordCommand` and the
 //! client's `RecordKind`, and implement the command in a new submodule.
 
+mod bounded_counter;
 mod counter;
 mod delete;
 mod flag;
@@ -26,6 +27,9 @@ pub(crate) enum RecordCommand {
     /// Add to, read or reset a counter
     #[command(subcommand)]
     Counter(counter::CounterCommand),
+    /// Change or read a counter that never drops below its floor
+    #[command(subcommand)]
+    BoundedCounter(bounded_counter::BoundedCommand),
     /// Change or read a set
     #[command(subcommand)]
     Set(set::SetCommand),
@@ -44,6 +48,7 @@ impl RecordCommand {
             Self::Get(args) => get::run(args, context).await,
             Self::Delete(args) => delete::run(args, context).await,
             Self::Counter(command) => counter::run(command, context).await,
+            Self::BoundedCounter(command) => bounded_counter::run(command, context).await,
             Self::Set(command) => set::run(command, context).await,
             Self::Map(command) => map::run(command, context).await,
             Self::Flag(command) => flag::run(command, context).await,

@@ -44,7 +44,7 @@ type NodeReport = SurveyResult<WithRawJson<NodeStatus>>;
 
 /// Runs `status`.
 pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Outcome, CliError> {
-    let nodes = survey::prepare(&args.survey, context)?;
+    let nodes = survey::prepare(&args.survey, context).await?;
     if args.watch {
         return watch(&nodes, context).await;
     }

@@ -54,11 +54,27 @@ fn render_for(reports: &[NodeReport], inline_errors: bool) -> String {
     for line in below_table
         .flat_map(errors)
         .chain(reports.iter().filter_map(missing_chunks_line))
+        .chain(reports.iter().flat_map(placement_lines))
     {
         text.push('\n');
         text.push_str(&line);
     }
     text
+}
+
+/// Describes the state of each placement on a node.
+fn placement_lines(report: &NodeReport) -> Vec<String> {
+    let Ok((_, status)) = &report.result else {
+        return Vec::new();
+    };
+    let lines = status.placements.iter().map(|placement| {
+        let state = format!(
+            " {}, placement {}: {}",
+            status.node, placement.name, placement.state
+        );
+        text::escape(&[&[state], placement.reasons.as_slice()].concat().join("; ")).into_owned()
+    });
+    lines.collect()
 }
 
 /// Describes the object chunks that a node is missing, if any.
@@ -145,10 +161,13 @@ fn node_cells(status: &NodeStatus) -> Vec<Cell> {
 
 fn peer_cells(peer: &PeerStatus) -> Vec<Cell> {
     // Show the peer's state only if the link state does not already imply it.
-    let name = match peer.state.as_deref() {
+    let mut name = match peer.state.as_deref() {
         Some(state) if state != "healthy" && peer.link == "up" => format!("{} ({state})", peer.region),
         _ => peer.region.clone(),
     };
+    if !peer.via.is_empty() {
+        name = format!("{name} via {}", peer.via.join(", "));
+    }
     let span = |ms: Option<f64>| ms.map_or_else(|| "-".to_owned(), text::milliseconds);
     vec![
         plain(&name),

@@ -69,7 +69,7 @@ type Report = SurveyResult<WithRawJson<Workers>>;
 /// Runs `worker`.
 pub(crate) async fn run(command: WorkerCommand, context: &mut Context) -> Result<Outcome, CliError> {
     let WorkerCommand::List { survey, filter, all } = command;
-    let nodes = survey::prepare(&survey, context)?;
+    let nodes = survey::prepare(&survey, context).await?;
     let reports: Vec<Report> = survey::query_all(&nodes, async |client, _| {
         client.workers().await.map(|node| filter.apply(node))
     })

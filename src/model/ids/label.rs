@@ -117,6 +117,21 @@ label_type!(
     "tenant"
 );
 label_type!(
+    /// Name of a placement: a subset of the regions that stores some namespaces.
+    PlacementName,
+    "placement"
+);
+label_type!(
+    /// Name of an uploaded merge handler. Unique within a tenant.
+    HandlerName,
+    "handler"
+);
+label_type!(
+    /// Name of a key for SSE-KMS. Unique within a tenant.
+    KmsKeyName,
+    "KMS key"
+);
+label_type!(
     /// Name of a `[[backup]]` in `regions.toml`.
     BackupName,
     "backup"

@@ -69,6 +69,12 @@ impl Namespace {
         self.0.strip_suffix('/')?.parse().ok()
     }
 
+    /// Returns the tenant that this namespace belongs to, if any.
+    #[must_use]
+    pub fn tenant(&self) -> Option<Tenant> {
+        self.0.split_once('/')?.0.parse().ok()
+    }
+
     /// Returns the system namespace that stores namespace configurations.
     #[must_use]
     pub fn system() -> Self {

@@ -20,6 +20,9 @@ pub const TENANT_KEYS_MAX: usize = 1_000;
 pub const TENANT_SETTINGS_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Approximate memory used by one namespace's settings, excluding documents.
 pub const SETTINGS_BYTES: usize = 512;
+/// Maximum number of distinct names that one tenant can bind to placements. Every node keeps the
+/// bindings in memory, so the limit matches the number of namespaces that can have settings.
+pub const TENANT_BINDINGS_MAX: usize = 100_000;
 /// Maximum number of namespaces with data per tenant. Each node tracks their usage per partition,
 /// which takes 6 MB with 64 partitions.
 pub const TENANT_NAMESPACES_MAX: usize = 1_000;

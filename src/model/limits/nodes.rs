@@ -75,6 +75,15 @@ pub const STREAM_WINDOW_BYTES: usize = UNACKED_BYTES_MAX / 2;
 /// Maximum number of client requests that a node forwards concurrently on dedicated streams. With a
 /// round trip of 80 ms, one tenant's share allows 6400 requests per second.
 pub const FORWARDED_REQUESTS_MAX: usize = 2048;
+/// Maximum number of requests that are proxied to or from a node. They can last for hours, so they
+/// may use only half of the streams for forwarded requests.
+pub const PROXIED_REQUESTS_MAX: usize = FORWARDED_REQUESTS_MAX / 2;
+/// Initial receive window of a proxied body. All these windows together take 256 MiB.
+pub const PROXY_WINDOW_BYTES: usize = 256 * 1024;
+/// Receive window of a large proxied body. Allows 50 MiB/s over a round trip of 80 ms.
+pub const PROXY_LARGE_WINDOW_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum number of large windows on a node, which together take 128 MiB.
+pub const PROXY_LARGE_WINDOWS_MAX: usize = 32;
 /// Maximum number of listings that may concurrently query the Raft read index of every partition.
 /// Each listing occupies one RPC call slot per partition for a round trip, and competes with Raft
 /// traffic for those slots.
@@ -167,7 +176,7 @@ pub const KNOWN_ROWS_MAX: usize = 500_000;
 /// Two regions compare a partition's rows only if they are at most this many changes apart. The
 /// comparison must read those changes from the log.
 pub const COMPARED_CHANGES_MAX: u64 = 10_000;
-/// Timeout for querying the state of the other regions before a resync.
+/// Minimum timeout for querying the state of the other regions before a resync.
 pub const RESYNC_QUERY_TIMEOUT_MS: u64 = 1_000;
 /// Delay before a resync starts when no region's log can supply a partition's missing changes.
 /// Waiting can avoid the resync, because one of those regions may be about to receive the changes.

@@ -21,6 +21,11 @@ pub const OBJECT_TEXT_BYTES_MAX: usize = 32 * 1024;
 /// Maximum total size of the checksums of an object and its parts. Fits CRCs for
 /// [`UPLOAD_PARTS_MAX`] parts, or SHA-256 hashes for 2900.
 pub const OBJECT_CHECKSUMS_BYTES_MAX: usize = 128 * 1024;
+/// Maximum size of the encryption metadata of an object: its checksums, its data key and 15 bytes
+/// per part.
+pub const OBJECT_ENVELOPE_BYTES_MAX: usize = OBJECT_CHECKSUMS_BYTES_MAX + 16 * UPLOAD_PARTS_MAX;
+/// Maximum number of KMS keys per tenant, including destroyed keys. Their list takes about 1 MB.
+pub const KMS_KEYS_MAX: usize = 10_000;
 /// Maximum number of entries in a listing of objects, versions, uploads or parts, as in S3.
 pub const OBJECT_LISTING_MAX: usize = 1000;
 /// Maximum number of conditions in a search. Fits all ten tags of an object, its type, and ranges
@@ -55,8 +60,13 @@ pub const S3_CORS_BYTES_MAX: usize = 64 * 1024;
 pub const S3_GRANTS_MAX: usize = 100;
 /// Maximum number of lifecycle rules per bucket, as in S3. Rules are compared pairwise.
 pub const S3_LIFECYCLE_RULES_MAX: usize = 1000;
-/// Interval between lifecycle runs. Rules have a granularity of days, so they take effect within an
-/// hour after midnight.
+/// Maximum default retention period of a bucket with Object Lock, as in S3.
+pub const DEFAULT_RETENTION_YEARS_MAX: u16 = 100;
+/// Space for a version's lock in addition to [`OBJECT_TEXT_BYTES_MAX`], so that every version can
+/// be locked. The longest lock takes 54 bytes.
+pub const OBJECT_LOCK_BYTES_MAX: usize = 64;
+/// Default interval between lifecycle runs. Rules have a granularity of days, so they take effect
+/// within an hour after midnight.
 pub const LIFECYCLE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 /// Maximum number of objects that lifecycle rules expire concurrently. The expirations share an
 /// fsync and leave most write capacity to clients.

@@ -9,6 +9,7 @@ use crate::model::limits;
 use crate::model::network::IpNetwork;
 use crate::model::policy::pattern::{Pattern, lower_case};
 use crate::model::policy::{Permission, PolicyInput};
+use crate::model::sse;
 
 /// A request attribute that conditions can test. Variant order is part of the wire format, so only
 /// append new variants.
@@ -45,16 +46,41 @@ pub enum ConditionKey {
     ExistingObjectTag(String),
     /// The ACL of the existing object. For internal use, and not available to conditions.
     ObjectAcl,
+    /// The ARN of the bucket whose access logs are delivered.
+    SourceArn,
+    /// The owner of the bucket whose access logs are delivered.
+    SourceAccount,
+    /// The name of the KMS key that the request specifies.
+    KmsKeyId,
+    /// The algorithm of an SSE-C request.
+    CustomerAlgorithm,
+    /// The retention mode that the request sets.
+    LockMode,
+    /// The end of the retention that the request sets, in Unix seconds.
+    LockRetainUntilDate,
+    /// The days until that retention ends, rounded up.
+    LockRemainingDays,
+    /// The legal hold status that the request sets.
+    LockLegalHold,
 }
 
 impl ConditionKey {
-    /// Returns whether this condition key refers to the tags or ACL that the request sets on an
-    /// object.
+    /// Returns whether this condition key refers to the tags, ACL, encryption or lock that the
+    /// request sets on an object.
     #[must_use]
     pub fn describes_new_object(&self) -> bool {
         matches!(
             self,
-            Self::Acl | Self::RequestObjectTagKeys | Self::RequestObjectTag(_)
+            Self::Acl
+                | Self::RequestObjectTagKeys
+                | Self::RequestObjectTag(_)
+                | Self::ServerSideEncryption
+                | Self::KmsKeyId
+                | Self::CustomerAlgorithm
+                | Self::LockMode
+                | Self::LockRetainUntilDate
+                | Self::LockRemainingDays
+                | Self::LockLegalHold
         )
     }
 
@@ -71,6 +97,8 @@ impl ConditionKey {
             }
             (_, rest) if !rest.is_empty() => return None,
             ("aws:sourceip", _) => (Self::SourceIp, "IpAddress NotIpAddress"),
+            ("aws:sourcearn", _) => (Self::SourceArn, "Arn String"),
+            ("aws:sourceaccount", _) => (Self::SourceAccount, "String"),
             ("aws:securetransport", _) => (Self::SecureTransport, "Bool"),
             ("aws:currenttime", _) => (Self::CurrentTime, "Date"),
             ("aws:epochtime", _) => (Self::EpochTime, "Date Numeric"),
@@ -84,6 +112,12 @@ impl ConditionKey {
             ("s3:x-amz-copy-source", _) => (Self::CopySource, "String"),
             ("s3:x-amz-metadata-directive", _) => (Self::MetadataDirective, "String"),
             ("s3:x-amz-server-side-encryption", _) => (Self::ServerSideEncryption, "String"),
+            ("s3:x-amz-server-side-encryption-aws-kms-key-id", _) => (Self::KmsKeyId, "String"),
+            ("s3:x-amz-server-side-encryption-customer-algorithm", _) => (Self::CustomerAlgorithm, "String"),
+            ("s3:object-lock-mode", _) => (Self::LockMode, "String"),
+            ("s3:object-lock-retain-until-date", _) => (Self::LockRetainUntilDate, "Date"),
+            ("s3:object-lock-remaining-retention-days", _) => (Self::LockRemainingDays, "Numeric"),
+            ("s3:object-lock-legal-hold", _) => (Self::LockLegalHold, "String"),
             ("s3:versionid", _) => (Self::VersionId, "String"),
             ("s3:requestobjecttagkeys", _) => (Self::RequestObjectTagKeys, "String"),
             _ => return None,
@@ -176,8 +210,14 @@ impl Condition {
         if condition_key == ConditionKey::CopySource && values.iter().any(|value| value.starts_with('/')) {
             return Err(format!("{key} must not start with a slash: use BUCKET/KEY"));
         }
+        // Requests are compared by key name, so that another spelling cannot bypass a condition.
+        let normalize = |value: &String| match condition_key {
+            ConditionKey::KmsKeyId => sse::key_name(value).to_owned(),
+            _ => value.clone(),
+        };
+        let values: Vec<String> = values.iter().map(normalize).collect();
         let test =
-            Comparison::parse(base, values)?.ok_or_else(|| format!("unknown operator {operator:?}"))?;
+            Comparison::parse(base, &values)?.ok_or_else(|| format!("unknown operator {operator:?}"))?;
         Ok(Self {
             key: condition_key,
             quantifier,
@@ -261,6 +301,7 @@ impl Comparison {
             "StringEquals" | "StringNotEquals" => texts(false, false),
             "StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase" => texts(false, true),
             "StringLike" | "StringNotLike" => texts(true, false),
+            "ArnEquals" | "ArnNotEquals" | "ArnLike" | "ArnNotLike" => texts(true, false),
             "Bool" | "Null" if !values.iter().all(is_boolean) => Err(format!(
                 "{operator} expects \"true\" or \"false\", but got {values:?}"
             )),

@@ -15,7 +15,7 @@ use crate::model::limits;
 use crate::model::policy::condition::Condition;
 use crate::model::policy::pattern::Pattern;
 use crate::model::policy::permission::PermissionSet;
-use crate::model::policy::{Decision, Policy, PrincipalPattern, Principals, Statement};
+use crate::model::policy::{Decision, LOG_SERVICE, Policy, PrincipalPattern, Principals, Statement};
 
 /// An invalid policy document.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -73,12 +73,14 @@ struct StatementDocument<'a> {
     condition: Entries<Entries<StringList>>,
 }
 
-/// A principal element of the form `{"AWS": …}`.
+/// A principal element of the form `{"AWS": …, "Service": …}`.
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NamedPrincipals {
     #[serde(rename = "AWS")]
-    aws: StringList,
+    aws: Option<StringList>,
+    #[serde(rename = "Service")]
+    service: Option<StringList>,
 }
 
 /// Parses a bucket policy, or an access key policy if `bucket` is `None`.
@@ -180,17 +182,19 @@ fn one_of<T>(name: &str, named: Option<T>, excluded: Option<T>) -> Result<(T, bo
 }
 
 fn parse_principals(document: &RawValue, is_excluded: bool) -> Result<Principals, String> {
-    let names = match document.get() {
-        "\"*\"" => vec!["*".to_owned()],
+    let invalid =
+        |reason: &str| format!("Principal must be \"*\" or {{\"AWS\": …}} with access keys: {reason}");
+    let (names, services) = match document.get() {
+        "\"*\"" => (vec!["*".to_owned()], Vec::new()),
         text => {
-            parse_object::<NamedPrincipals>(text)
-                .map_err(|error| {
-                    format!("Principal must be \"*\" or {{\"AWS\": …}} with access keys: {error}")
-                })?
-                .aws
-                .0
+            let listed: NamedPrincipals = parse_object(text).map_err(|error| invalid(&error))?;
+            let list = |names: Option<StringList>| names.map(|names| names.0).unwrap_or_default();
+            (list(listed.aws), list(listed.service))
         }
     };
+    if names.is_empty() && services.is_empty() {
+        return Err(invalid("missing field `AWS`"));
+    }
     let named = names.iter().map(|name| {
         parse_principal(name).ok_or_else(|| {
             format!(
@@ -201,6 +205,7 @@ fn parse_principals(document: &RawValue, is_excluded: bool) -> Result<Principals
     });
     Ok(Principals {
         named: named.collect::<Result<_, _>>()?,
+        has_log_service: services.iter().any(|service| service == LOG_SERVICE),
         is_excluded,
     })
 }

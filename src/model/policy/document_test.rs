@@ -114,8 +114,8 @@ fn bucket_policy_requires_principal_and_matching_resource() {
         ("Principal", "NotPrincipal", "everyone else"),
         (
             r#"pal": "*""#,
-            r#"pal": {"Service": "a"}"#,
-            "unknown field `Service`",
+            r#"pal": {"Federated": "a"}"#,
+            "unknown field `Federated`",
         ),
         (r#"pal": "*""#, r#"pal": {"AWS": "ada"}"#, "not a valid principal"),
         (

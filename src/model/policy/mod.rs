@@ -14,6 +14,7 @@ mod pattern;
 mod permission;
 #[cfg(test)]
 mod policy_test;
+mod service;
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -34,6 +35,7 @@ pub use acl::{Acl, AclRight, Grantee};
 pub use condition::{ConditionKey, RequestContext};
 pub use document::PolicyError;
 pub use permission::Permission;
+pub use service::LOG_SERVICE;
 
 /// A parsed policy. Clones share the underlying data.
 #[derive(Debug, Clone)]
@@ -57,6 +59,8 @@ struct Statement {
 #[derive(Debug)]
 struct Principals {
     named: Vec<PrincipalPattern>,
+    /// Whether [`LOG_SERVICE`] is listed.
+    has_log_service: bool,
     /// Whether the statement applies to all principals except those listed (`NotPrincipal`).
     is_excluded: bool,
 }
@@ -241,6 +245,7 @@ impl Requester<'_> {
     fn policy_input(&self, request: &AccessRequest<'_>, policy_tenant: Option<&str>) -> PolicyInput<'_> {
         PolicyInput {
             principal: self.principal,
+            is_log_service: false,
             username: self.principal.username(),
             tenant: self.grant.and_then(|grant| grant.tenant),
             permission: request.permission,
@@ -255,6 +260,8 @@ impl Requester<'_> {
 /// The inputs for evaluating one policy against one request.
 struct PolicyInput<'a> {
     principal: Principal,
+    /// Whether the requester is [`LOG_SERVICE`].
+    is_log_service: bool,
     /// The value of `aws:username`: the requester's access key ID. The key's display name is not
     /// used, because it is not unique.
     username: Option<String>,
@@ -395,7 +402,13 @@ impl Statement {
             pattern.tenant.is_none_or(|tenant| input.tenant == Some(tenant))
                 && pattern.key.is_none_or(|id| input.principal == Principal::Key(id))
         };
-        principals.named.iter().any(is_match) != principals.is_excluded
+        let is_named = principals.named.iter().any(is_match);
+        let is_listed = match input.is_log_service {
+            // A wildcard can deny the service, but a public bucket does not accept logs.
+            true => principals.has_log_service || (is_named && self.effect == Decision::Deny),
+            false => is_named,
+        };
+        is_listed != principals.is_excluded
     }
 }
 

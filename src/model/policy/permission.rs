@@ -45,18 +45,25 @@ permissions! {
     "atoll:" Writer: ManageConsumer;
     "s3:" Reader: GetBucketNotification;
     "s3:" Admin: PutBucketNotification;
+    "s3:" Reader: GetBucketLogging;
+    "s3:" Admin: PutBucketLogging;
+    "s3:" Reader: GetEncryptionConfiguration;
+    "s3:" Admin: PutEncryptionConfiguration;
+    "s3:" Reader: GetBucketObjectLockConfiguration GetObjectRetention GetObjectLegalHold;
+    "s3:" Writer: PutObjectRetention;
+    "s3:" Admin: PutBucketObjectLockConfiguration PutObjectLegalHold BypassGovernanceRetention;
 }
 
 /// S3 actions that Atoll does not implement. They are accepted because policies written for AWS may
 /// contain them.
-const UNSUPPORTED_S3_ACTIONS: &str = "BypassGovernanceRetention GetAccelerateConfiguration GetAnalyticsConfiguration GetBucketLogging \
-    GetBucketObjectLockConfiguration GetBucketRequestPayment GetBucketWebsite \
-    GetEncryptionConfiguration GetIntelligentTieringConfiguration GetInventoryConfiguration GetMetricsConfiguration \
-    GetObjectLegalHold GetObjectRetention GetObjectTorrent GetObjectVersionForReplication GetObjectVersionTorrent \
+const UNSUPPORTED_S3_ACTIONS: &str = "GetAccelerateConfiguration GetAnalyticsConfiguration \
+    GetBucketRequestPayment GetBucketWebsite \
+    GetIntelligentTieringConfiguration GetInventoryConfiguration GetMetricsConfiguration \
+    GetObjectTorrent GetObjectVersionForReplication GetObjectVersionTorrent \
     GetReplicationConfiguration ObjectOwnerOverrideToBucketOwner PutAccelerateConfiguration PutAnalyticsConfiguration \
-    PutBucketLogging PutBucketObjectLockConfiguration PutBucketRequestPayment \
-    PutBucketWebsite DeleteBucketWebsite PutEncryptionConfiguration PutIntelligentTieringConfiguration PutInventoryConfiguration \
-    PutMetricsConfiguration PutObjectLegalHold PutObjectRetention PutReplicationConfiguration ReplicateDelete ReplicateObject \
+    PutBucketRequestPayment \
+    PutBucketWebsite DeleteBucketWebsite PutIntelligentTieringConfiguration PutInventoryConfiguration \
+    PutMetricsConfiguration PutReplicationConfiguration ReplicateDelete ReplicateObject \
     ReplicateTags RestoreObject";
 
 impl Permission {

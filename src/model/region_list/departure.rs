@@ -25,6 +25,9 @@ pub struct Departure {
     pub successor: RegionId,
     /// Whether a leaving region has stopped all writes except for its votes.
     pub is_sealed: bool,
+    /// The latest incarnation whose acknowledged writes may be missing from the cluster. Covers all
+    /// incarnations, unless the region has completed a decommission.
+    pub lost_incarnation: Option<Incarnation>,
 }
 
 /// The last sequence number of each incarnation of a removed region, indexed by partition.
@@ -108,14 +111,17 @@ impl RegionList {
     /// Aborts a decommission.
     pub fn cancel_decommission(&self, region: RegionId) -> Result<Self, RegionListError> {
         self.require(region, &[MemberState::Leaving], "reactivated")?;
-        self.amend(region, |entry| {
+        let mut next = self.amend(region, |entry| {
             (entry.state, entry.departure) = (MemberState::Active, None);
-        })
+        })?;
+        next.return_to_placements(region);
+        Ok(next)
     }
 
     /// Stops all writes in a leaving region.
     pub fn seal(&self, region: RegionId) -> Result<Self, RegionListError> {
         self.require(region, &[MemberState::Leaving], "sealed")?;
+        self.require_no_placements(region)?;
         self.amend(region, |entry| {
             if let Some(departure) = &mut entry.departure {
                 departure.is_sealed = true;
@@ -124,14 +130,40 @@ impl RegionList {
     }
 
     /// Fences a region. This is also the last step of a decommission, and aborts an unfinished
-    /// join or decommission. `successor` must be another active region.
+    /// join or decommission. `successor` must be another active primary.
     ///
     /// Unlike other changes, an eviction may start while another region's change is in progress.
     /// That change may be unable to finish while a failed region is still a member.
     pub fn evict(&self, region: RegionId, successor: RegionId) -> Result<Self, RegionListError> {
         let linked = [MemberState::Joining, MemberState::Active, MemberState::Leaving];
         self.require(region, &linked, "evicted")?;
-        self.depart(region, MemberState::Evicting, successor)
+        let mut next = self.depart(region, MemberState::Evicting, successor)?;
+        next.clear_preferences(region);
+        Ok(next)
+    }
+
+    /// Fences a sealed region whose log all voters have applied. `lost` is the region's latest
+    /// incarnation that lost data before the decommission.
+    pub fn finish_decommission(
+        &self,
+        region: RegionId,
+        lost: Option<Incarnation>,
+    ) -> Result<Self, RegionListError> {
+        let mut next = self.evict(region, self.successor(region))?;
+        let entry = next.entries.iter_mut().find(|entry| entry.id == region);
+        if let Some(departure) = entry.and_then(|entry| entry.departure.as_mut()) {
+            departure.lost_incarnation = lost;
+        }
+        Ok(next)
+    }
+
+    /// Returns [`Departure::lost_incarnation`], or the highest incarnation if there is no departure.
+    #[must_use]
+    pub fn lost_incarnation(&self, region: &RegionId) -> Option<Incarnation> {
+        let departure = self.entry(region).and_then(|entry| entry.departure);
+        departure.map_or(Some(Incarnation(u32::MAX)), |departure| {
+            departure.lost_incarnation
+        })
     }
 
     /// Removes a fenced region. Every voter must have applied `changes`.
@@ -149,27 +181,34 @@ impl RegionList {
         successor: RegionId,
     ) -> Result<Self, RegionListError> {
         self.require_other_active(region)?;
+        self.require_other_primary(region)?;
         if successor == region {
             return Err(RegionListError::OwnSuccessor(region));
+        }
+        if self.secondary(&successor).is_some() {
+            return Err(RegionListError::SecondarySuccessor(successor));
         }
         let departure = Departure {
             successor,
             is_sealed: false,
+            lost_incarnation: Some(Incarnation(u32::MAX)),
         };
-        let next = self.amend(region, |entry| {
+        let mut next = self.amend(region, |entry| {
             (entry.state, entry.departure) = (state, Some(departure));
         })?;
         next.require(successor, &[MemberState::Active], "the successor")?;
+        next.withdraw_from_placements(region, state == MemberState::Evicting)?;
         Ok(next)
     }
 
-    /// Returns `preferred` if it is an active region other than `region`, and otherwise the first
+    /// Returns `preferred` if it is an active primary other than `region`, and otherwise the first
     /// such region by name. Returns `region` if there is none.
     #[must_use]
     pub fn choose_successor(&self, region: RegionId, preferred: RegionId) -> RegionId {
         let candidates = self.entries.iter();
         let candidates = candidates.filter(|entry| entry.state == MemberState::Active && entry.id != region);
-        let best = candidates.min_by_key(|entry| (entry.id != preferred, entry.id));
+        let best =
+            candidates.min_by_key(|entry| (entry.secondary.is_some(), entry.id != preferred, entry.id));
         best.map_or(region, |entry| entry.id)
     }
 
@@ -181,6 +220,14 @@ impl RegionList {
         let recorded = departure.map(|departure| departure.successor);
         let recorded = recorded.filter(|successor| self.is_voter(successor));
         recorded.unwrap_or_else(|| self.choose_successor(region, region))
+    }
+
+    /// Returns an unfinished departure whose successor is `region`.
+    pub(super) fn predecessor(&self, region: RegionId) -> Option<&RegionEntry> {
+        let mut departing = self
+            .changing()
+            .filter(|entry| entry.state != MemberState::Joining);
+        departing.find(|entry| self.successor(entry.id) == region)
     }
 
     /// Returns the region that is responsible for the multipart uploads that `region` created.

@@ -74,7 +74,7 @@ impl Load {
 #[derive(Debug, Default)]
 struct PartitionOutbox {
     watermark: VersionVector,
-    /// Last change sent for each local replica, if beyond the watermark.
+    /// Last change sent for each replica, if beyond the watermark.
     sent: VersionVector,
     in_flight: VecDeque<InFlight>,
     load: Load,
@@ -277,20 +277,20 @@ impl Outbox {
             .saturating_add(1)
     }
 
-    /// Returns the number of unsent changes from `local_region` in `vector`, or 0 if the partition
-    /// is blocked.
+    /// Returns the number of unsent changes from `origins` in `vector`, or 0 if the partition is
+    /// blocked.
     #[must_use]
     pub fn pending_changes(
         &self,
         partition: PartitionId,
-        local_region: RegionId,
+        origins: &[RegionId],
         vector: &VersionVector,
     ) -> u64 {
         if !self.share(partition).counts_as_pending() {
             return 0;
         }
-        let local = vector.iter().filter(|dot| dot.replica.region == local_region);
-        local
+        let shipped = vector.iter().filter(|dot| origins.contains(&dot.replica.region));
+        shipped
             .map(|dot| (dot.seq + 1).saturating_sub(self.next_seq(partition, &dot.replica)))
             .sum()
     }
@@ -410,9 +410,9 @@ mod tests {
         assert_eq!(next(&outbox), 1);
         outbox.sent(P, dot(4), 4, 10);
         assert_eq!(next(&outbox), 5);
-        assert_eq!(outbox.pending_changes(P, "a".parse().unwrap(), &vector(7)), 3);
+        assert_eq!(outbox.pending_changes(P, &["a".parse().unwrap()], &vector(7)), 3);
         assert_eq!(
-            outbox.pending_changes(P, "b".parse().unwrap(), &vector(7)),
+            outbox.pending_changes(P, &["b".parse().unwrap()], &vector(7)),
             0,
             "changes from other regions do not count"
         );
@@ -481,7 +481,7 @@ mod tests {
         let (mut old, mut new) = (Outbox::new(2), Outbox::new(2));
         assert!(new.route(P, false));
         assert!(!new.route(P, false), "the routing is unchanged");
-        assert!(!new.may_send(P, now) && new.pending_changes(P, local, &vector(9)) == 0);
+        assert!(!new.may_send(P, now) && new.pending_changes(P, &[local], &vector(9)) == 0);
         assert!(new.may_send(PartitionId(0), now), "routing is per partition");
         old.acknowledge(P, &vector(3));
         old.sent(P, dot(7), 4, 100);
@@ -490,7 +490,7 @@ mod tests {
         assert!(old.route(P, false) && new.route(P, true));
         assert!(old.is_idle() && old.has_capacity() && !old.may_send(P, now));
         assert!(new.may_send(P, now));
-        assert_eq!((next(&new), new.pending_changes(P, local, &vector(9))), (5, 5));
+        assert_eq!((next(&new), new.pending_changes(P, &[local], &vector(9))), (5, 5));
         // Leadership returns to the old leader.
         assert!(old.route(P, true));
         assert_eq!(
@@ -517,7 +517,7 @@ mod tests {
         outbox.rewind(P, Some(Hold::NotLeader));
         outbox.hold(PartitionId(0), Hold::Stopped("poison".into()));
         assert!(outbox.is_idle() && !outbox.may_send(P, now));
-        assert_eq!(outbox.pending_changes(P, local, &vector(9)), 0);
+        assert_eq!(outbox.pending_changes(P, &[local], &vector(9)), 0);
         assert!(outbox.on_report() && !outbox.on_report());
         assert!(outbox.may_send(P, now) && next(&outbox) == 1);
         assert!(!outbox.may_send(PartitionId(0), now), "other holds stay");
@@ -539,7 +539,8 @@ mod tests {
     #[test]
     fn in_flight_commits_fit_peer_inbox() {
         let (mut outbox, now) = (Outbox::new(2), Tick::default());
-        let waiting = |outbox: &Outbox| outbox.pending_changes(P, "a".parse().unwrap(), &vector(1_000_000));
+        let waiting =
+            |outbox: &Outbox| outbox.pending_changes(P, &["a".parse().unwrap()], &vector(1_000_000));
         for seq in 1..=limits::UNACKED_COMMITS_MAX as u64 {
             assert!(outbox.may_send(P, now));
             outbox.sent(P, dot(seq), 1, 10);

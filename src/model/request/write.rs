@@ -8,12 +8,14 @@ use crate::model::bucket::BucketRevision;
 use crate::model::change::ConflictPolicy;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::Idempotency;
-use crate::model::ids::{Key, Namespace};
+use crate::model::ids::{Key, Namespace, RegionId};
 use crate::model::limits;
+use crate::model::lock::{LockChange, LockRejection};
 use crate::model::notification::Notification;
 use crate::model::policy::Permission;
-use crate::model::record::{RecordId, RowId, Version};
+use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::rows::Operation;
+use crate::model::rows::bounded::{BoundedOperation, BoundedRejection};
 use crate::model::rows::counter::CounterOverflow;
 
 /// Precondition for a write to a register, counter, set member, map field or object (RFC 9110,
@@ -75,6 +77,10 @@ pub struct WriteRequest {
     pub expires_at: Option<WallTime>,
     /// The S3 events to deliver if the write changes an object.
     pub notifications: Vec<Notification>,
+    /// Retention periods that end by this time no longer protect their versions. Only the partition
+    /// leader in the bucket's home region sets it. By default, every retention applies.
+    #[serde(skip)]
+    pub lock_time: WallTime,
 }
 
 impl WriteRequest {
@@ -89,6 +95,7 @@ impl WriteRequest {
             operation,
             expires_at: None,
             notifications: Vec::new(),
+            lock_time: WallTime::default(),
         }
     }
 
@@ -122,11 +129,13 @@ impl WriteRequest {
         match self.operation {
             Operation::PutRegister { .. }
             | Operation::AddCounter { .. }
+            | Operation::Bounded(BoundedOperation::Create { .. } | BoundedOperation::Add(_))
             | Operation::UpdateSet { .. }
             | Operation::UpdateMap { .. }
             | Operation::PutFlag { .. } => Permission::PutRecord,
             Operation::DeleteRegister { .. }
             | Operation::ResetCounter
+            | Operation::Bounded(BoundedOperation::Delete)
             | Operation::DeleteFlag
             | Operation::Drop(_)
             | Operation::Sweep(_)
@@ -137,6 +146,11 @@ impl WriteRequest {
             Operation::RemoveObjectVersion { .. } | Operation::ExpireVersion { .. } => {
                 Permission::DeleteObjectVersion
             }
+            Operation::Bounded(_) => Permission::ConfigureNamespace,
+            Operation::LockObject { change, .. } => match change {
+                LockChange::Retention { .. } => Permission::PutObjectRetention,
+                LockChange::LegalHold(_) => Permission::PutObjectLegalHold,
+            },
             Operation::TagObject { .. } => Permission::PutObjectTagging,
             Operation::SetObjectAcl { .. } => Permission::PutObjectAcl,
         }
@@ -204,6 +218,37 @@ impl Transaction {
             ) && !matches!(write.operation, Operation::UpdateUpload { .. })
         };
         self.writes.iter().any(is_conditional)
+    }
+
+    /// Returns whether retries depend on the idempotency key for a correct result, as they do for
+    /// counter updates and conditional writes.
+    #[must_use]
+    pub fn needs_deduplication(&self) -> bool {
+        let is_repeatable = |write: &WriteRequest| {
+            write.precondition == Precondition::None
+                && matches!(
+                    write.operation.record_type(),
+                    RecordType::Register | RecordType::Set | RecordType::Map | RecordType::Flag
+                )
+        };
+        self.idempotency.is_some() && !self.writes.iter().all(is_repeatable)
+    }
+
+    /// Returns the operations on bounded counters, with their keys.
+    pub fn bounded_operations(&self) -> impl Iterator<Item = (&Key, BoundedOperation)> {
+        self.writes.iter().filter_map(|write| match write.operation {
+            Operation::Bounded(operation) => Some((&write.key, operation)),
+            _ => None,
+        })
+    }
+
+    /// Returns whether the transaction moves the rights of a bounded counter. Such a transaction has
+    /// one write, and runs in the region that holds the rights even if clients cannot write there.
+    #[must_use]
+    pub fn moves_rights(&self) -> bool {
+        use BoundedOperation::{Grant, Rebalance, Reclaim};
+        self.bounded_operations()
+            .any(|(_, operation)| matches!(operation, Grant { .. } | Rebalance { .. } | Reclaim { .. }))
     }
 
     /// Returns whether the transaction writes objects or multipart uploads.
@@ -311,6 +356,14 @@ pub enum WriteRejection {
         limits::TRANSACTION_READ_BYTES_MAX
     )]
     ReadLimitExceeded,
+    #[error(transparent)]
+    Bounded(#[from] BoundedRejection),
+    /// The idempotency key is pinned to another region, to which the coordinator forwards the
+    /// write. Clients receive this rejection only if the write had already been forwarded.
+    #[error("an earlier attempt with this idempotency key was forwarded to region {0}: retry there")]
+    Pinned(RegionId),
+    #[error(transparent)]
+    Locked(#[from] LockRejection),
 }
 
 /// Rejection of a whole transaction because one of its writes was rejected.

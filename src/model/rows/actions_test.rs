@@ -257,6 +257,7 @@ fn request(world: &World, action: &Action, value: &str) -> WriteRequest {
         operation,
         expires_at: None,
         notifications: Vec::new(),
+        lock_time: crate::model::hlc::WallTime::default(),
     }
 }
 

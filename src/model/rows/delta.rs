@@ -11,6 +11,7 @@ use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::object::{ObjectValue, ObjectVersion};
 use crate::model::record::RecordType;
+use crate::model::rows::bounded::BoundedDelta;
 use crate::model::rows::counter::{CounterExpiration, CounterFold};
 use crate::model::rows::{Collection, Purge};
 
@@ -93,12 +94,15 @@ pub enum Delta {
     FlagPutUntil { enabled: bool, expires_at: WallTime },
     /// Combines the additions of a region's retired incarnations. Leaves the value unchanged.
     CounterFold(Box<CounterFold>),
-    /// Like [`Self::ObjectPut`], but the version keeps the timestamp that it had in a backup.
+    /// Like [`Self::ObjectPut`], but the version keeps its original timestamp. Used by restores
+    /// and lock changes.
     ObjectRestore {
         part: SubKey,
         hlc: Hlc,
         value: ObjectValue,
     },
+    /// Changes a bounded counter.
+    Bounded(Box<BoundedDelta>),
 }
 
 impl Delta {
@@ -119,6 +123,7 @@ impl Delta {
                 RecordType::Object
             }
             Self::UploadPut { .. } | Self::UploadRemove { .. } => RecordType::Upload,
+            Self::Bounded(_) => RecordType::BoundedCounter,
             Self::Purge(purge) => purge.record_type,
             Self::Drop(collection) => collection.record_type(),
         }
@@ -186,7 +191,7 @@ impl Delta {
                 | Self::Purge(_)
                 | Self::CounterFold(_)
                 | Self::Drop(_)
-        )
+        ) || matches!(self, Self::Bounded(delta) if matches!(**delta, BoundedDelta::Remove(_)))
     }
 
     /// Returns the approximate size of the delta in a commit, excluding the record ID.
@@ -214,6 +219,7 @@ impl Delta {
             Self::UploadPut { value, .. } => value.size_bytes(),
             Self::Purge(purge) => (purge.expired.len() + purge.stable.len()) * DOT_BYTES,
             Self::CounterFold(fold) => (fold.sources.len() + 2) * DOT_BYTES,
+            Self::Bounded(delta) => delta.size_bytes(),
             _ => 16,
         }
     }

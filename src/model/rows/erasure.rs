@@ -18,6 +18,7 @@ impl Row {
     pub fn erasure(&self, part: Option<&SubKey>, cutoff: &VersionVector) -> Option<Delta> {
         match (self, part) {
             (Self::Dropped(_), _) => None,
+            (Self::Bounded(row), _) => row.removal(|created| cutoff.covers(created)),
             (Self::Counter(row), _) => {
                 let floors = row.started_within(cutoff).floors_for_reset();
                 (!floors.is_empty()).then_some(Delta::CounterFloors { floors })

@@ -6,6 +6,7 @@
 //! the same changes produce the same bytes in any causal order. The variant order of every enum is
 //! part of the storage format, so only append.
 
+pub mod bounded;
 pub mod counter;
 mod delta;
 mod dropped;
@@ -74,6 +75,7 @@ pub enum Row {
     Upload(FieldRow<Arc<ObjectVersion>>),
     /// The drop marker of a set or map.
     Dropped(DropMarker),
+    Bounded(bounded::BoundedRow),
 }
 
 /// Type-specific CRDT behavior of a row.
@@ -153,6 +155,7 @@ impl Row {
         match record_type {
             RecordType::Register => Self::Register(RegisterRow::default()),
             RecordType::Counter => Self::Counter(CounterRow::default()),
+            RecordType::BoundedCounter => Self::Bounded(bounded::BoundedRow::default()),
             RecordType::Set => Self::Member(MemberRow::default()),
             RecordType::Map => Self::Field(FieldRow::default()),
             RecordType::Flag => Self::Flag(FlagRow::default()),
@@ -174,6 +177,7 @@ impl Row {
         match self {
             Self::Register(_) => RecordType::Register,
             Self::Counter(_) => RecordType::Counter,
+            Self::Bounded(_) => RecordType::BoundedCounter,
             Self::Member(_) => RecordType::Set,
             Self::Field(_) => RecordType::Map,
             Self::Flag(_) => RecordType::Flag,
@@ -193,6 +197,7 @@ impl Row {
             Self::Object(row) => row,
             Self::Upload(row) => row,
             Self::Dropped(row) => row,
+            Self::Bounded(row) => row,
         }
     }
 
@@ -206,6 +211,7 @@ impl Row {
             Self::Object(row) => row,
             Self::Upload(row) => row,
             Self::Dropped(row) => row,
+            Self::Bounded(row) => row,
         }
     }
 

@@ -10,8 +10,11 @@ use crate::model::bucket::Versioning;
 use crate::model::change::{Content, DOT_BYTES};
 use crate::model::hlc::Hlc;
 use crate::model::ids::SubKey;
+use crate::model::limits;
+use crate::model::lock::LockChange;
 use crate::model::object::{ObjectVersion, null_version, pair_bytes};
 use crate::model::record::{RecordType, RowId, Version};
+use crate::model::rows::bounded::BoundedOperation;
 use crate::model::rows::{Collection, Purge};
 use crate::model::vector::VersionVector;
 
@@ -131,6 +134,15 @@ pub enum Operation {
         hlc: Hlc,
         version: Arc<ObjectVersion>,
     },
+    /// Changes a bounded counter.
+    Bounded(BoundedOperation),
+    /// Changes the retention or the legal hold of an object version. Has no effect if the version
+    /// does not exist.
+    LockObject {
+        /// Version ID.
+        id: SubKey,
+        change: LockChange,
+    },
 }
 
 impl Operation {
@@ -141,6 +153,7 @@ impl Operation {
         match id.record.record_type {
             RecordType::Register => Self::DeleteRegister { context: None },
             RecordType::Counter => Self::ResetCounter,
+            RecordType::BoundedCounter => Self::Bounded(BoundedOperation::Delete),
             RecordType::Flag => Self::DeleteFlag,
             RecordType::Set => Self::UpdateSet {
                 add: Vec::new(),
@@ -182,6 +195,7 @@ impl Operation {
         match self {
             Self::PutRegister { .. } | Self::DeleteRegister { .. } => RecordType::Register,
             Self::AddCounter { .. } | Self::ResetCounter => RecordType::Counter,
+            Self::Bounded(_) => RecordType::BoundedCounter,
             Self::UpdateSet { .. } => RecordType::Set,
             Self::UpdateMap { .. } => RecordType::Map,
             Self::PutFlag { .. } | Self::DeleteFlag => RecordType::Flag,
@@ -190,6 +204,7 @@ impl Operation {
             | Self::TagObject { .. }
             | Self::SetObjectAcl { .. }
             | Self::RestoreObject { .. }
+            | Self::LockObject { .. }
             | Self::ExpireVersion { .. } => RecordType::Object,
             Self::UpdateUpload { .. } => RecordType::Upload,
             Self::Drop(collection) => collection.record_type(),
@@ -213,6 +228,7 @@ impl Operation {
             Self::RemoveObjectVersion { id }
             | Self::TagObject { id, .. }
             | Self::SetObjectAcl { id, .. }
+            | Self::LockObject { id, .. }
             | Self::ExpireVersion { id, .. } => Some(id),
             Self::Erase { part, .. } => part.as_ref(),
             _ => None,
@@ -252,6 +268,8 @@ impl Operation {
             Self::PutObject { version, .. } => version.size_bytes() + 64,
             Self::RestoreObject { id, version, .. } => version.size_bytes() + 3 * id.as_str().len() + 64,
             Self::RemoveObjectVersion { id } | Self::ExpireVersion { id, .. } => 3 * id.as_str().len() + 64,
+            // The change repeats the version. A version with 10,000 parts takes less than 1 MiB.
+            Self::LockObject { .. } => limits::COMMIT_BYTES_MAX / 4,
             Self::TagObject { id, tags, .. } => id.as_str().len() + pair_bytes(tags) + 96,
             Self::SetObjectAcl { id, acl, .. } => id.as_str().len() + acl.len() + 112,
             Self::UpdateUpload { set, remove } => {
@@ -264,6 +282,8 @@ impl Operation {
                 purge.part.as_ref().map_or(0, |part| part.as_str().len()) + purge.expired.len() * DOT_BYTES
             }
             Self::Erase { part, .. } => part.as_ref().map_or(0, |part| part.as_str().len()) + 64,
+            // The delta has up to one balance per region.
+            Self::Bounded(_) => limits::REGIONS_MAX * DOT_BYTES,
             _ => 16,
         }
     }

@@ -56,7 +56,9 @@ impl Row {
             Self::Member(row) => row.expires_at(),
             Self::Field(row) => row.visible()?.expires_at,
             Self::Flag(row) => row.expires_at(),
-            Self::Register(_) | Self::Object(_) | Self::Upload(_) | Self::Dropped(_) => None,
+            Self::Register(_) | Self::Object(_) | Self::Upload(_) | Self::Dropped(_) | Self::Bounded(_) => {
+                None
+            }
         }
     }
 }

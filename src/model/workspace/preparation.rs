@@ -11,10 +11,11 @@ use crate::model::change::{Change, Commit, Delta};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::idempotency::Outcome;
 use crate::model::ids::{ReplicaId, SubKey};
+use crate::model::lock::{Lock, LockChange, LockRejection};
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::{
-    ACL, ObjectTags, ObjectValue, ObjectVersion, acl_sub_key, delete_marker_id, null_version,
-    parse_upload_part, tags_sub_key, upload_part, version_id,
+    ACL, ObjectTags, ObjectValue, ObjectVersion, acl_sub_key, delete_marker_id, is_same_version,
+    null_version, parse_upload_part, tags_sub_key, upload_part, version_id,
 };
 use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::request::{
@@ -207,8 +208,7 @@ impl Preparation {
             }
             Operation::RemoveObjectVersion { id } => self.remove_version(workspace, request, id, None),
             Operation::TagObject { id, timestamp, tags } => {
-                let (version, tags) = (*timestamp, tags.clone());
-                let target = (id, tags_sub_key(id));
+                let (version, tags, target) = (*timestamp, tags.clone(), (id, tags_sub_key(id)));
                 self.tag_version(workspace, request, target, ObjectTags { version, tags })
             }
             Operation::SetObjectAcl { id, timestamp, acl } => {
@@ -227,7 +227,8 @@ impl Preparation {
             }
             Operation::Drop(collection) => self.write_if_stored(workspace, request, Delta::Drop(*collection)),
             Operation::Sweep(purge) => self.write_if_stored(workspace, request, Delta::Purge(purge.clone())),
-            Operation::Erase { cutoff, .. } => self.erase(workspace, request, cutoff).map(Ok),
+            Operation::Erase { cutoff, .. } => self.erase(workspace, request, cutoff),
+            Operation::LockObject { id, change } => self.lock_version(workspace, request, id, *change),
             _ => self.write_row(workspace, request),
         }
     }
@@ -283,16 +284,50 @@ impl Preparation {
         workspace: &mut Workspace<'_, S>,
         request: &WriteRequest,
         cutoff: &VersionVector,
-    ) -> Result<Applied, ApplyError<S::Error>> {
+    ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let mut version = None;
         if let Some(id) = request.row()
             && let Some(row) = workspace.row(&id)?
             && let Some(delta) = row.erasure(id.sub_key.as_ref(), cutoff)
         {
+            if let Err(locked) = Lock::of_row(Some(row)).check_removal(request.lock_time) {
+                return Ok(Err(locked.into()));
+            }
             version = Some(self.push(workspace, id.record, delta)?);
         }
         let (tag, effect) = (None, WriteEffect::Written);
-        Ok(Applied { version, tag, effect })
+        Ok(Ok(Applied { version, tag, effect }))
+    }
+
+    /// Rewrites a version with a changed lock. The new value survives a concurrent removal.
+    fn lock_version<S: RowSource>(
+        &mut self,
+        workspace: &mut Workspace<'_, S>,
+        request: &WriteRequest,
+        id: &SubKey,
+        change: LockChange,
+    ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
+        let row = workspace.row(&request.record().sub_row(id.clone()))?;
+        let (old, mut put) = (Lock::of_row(row), None);
+        if let Some(Row::Object(row)) = row
+            && let Some(visible) = row.visible()
+            && let Some(version) = visible.value.version()
+        {
+            match old.changed(change, request.lock_time) {
+                Err(locked) => return Ok(Err(locked.into())),
+                Ok(new) if new == old => {}
+                // A concurrent tombstone would win over a lock on the `null` version.
+                Ok(_) if version.is_delete_marker || *id == null_version() => {
+                    return Ok(Err(LockRejection::NotLockable.into()));
+                }
+                Ok(new) => {
+                    let (part, hlc) = (id.clone(), visible.hlc);
+                    let value = ObjectValue::Version(Arc::new(version.with_lock(new)));
+                    put = Some(Delta::ObjectRestore { part, hlc, value });
+                }
+            }
+        }
+        self.write_parts(workspace, request, put.into_iter())
     }
 
     /// Writes the tags or ACL of a version to a separate row, if the version still exists.
@@ -304,13 +339,14 @@ impl Preparation {
         tags: ObjectTags,
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let version = visible_version(workspace, request, id)?;
-        let exists = version.is_some_and(|version| version.version == tags.version);
+        let exists = version.is_some_and(|version| is_same_version(id, version.version, tags.version));
         let value = ObjectValue::Tags(tags);
         let put = row.map(|part| Delta::ObjectPut { part, value });
         self.write_parts(workspace, request, put.filter(|_| exists).into_iter())
     }
 
-    /// Writes a version from a backup, and removes any later tags and ACL of that version.
+    /// Writes a version from a backup, and removes any later tags and ACL of that version. The
+    /// version keeps any stricter lock that it has received since.
     fn restore_version<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
@@ -318,7 +354,12 @@ impl Preparation {
         (id, hlc): (&SubKey, Hlc),
         version: &Arc<ObjectVersion>,
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
-        let (part, value) = (id.clone(), ObjectValue::Version(Arc::clone(version)));
+        let live = Lock::of_row(workspace.row(&request.record().sub_row(id.clone()))?);
+        let version = match live.merge(version.lock()) {
+            merged if merged == version.lock() => Arc::clone(version),
+            merged => Arc::new(version.with_lock(merged)),
+        };
+        let (part, value) = (id.clone(), ObjectValue::Version(version));
         // Last-writer-wins converges only if a write outranks the versions that it replaces, and if
         // later writes outrank it.
         let needs_new_timestamp = *id == null_version()
@@ -330,7 +371,8 @@ impl Preparation {
         self.write_parts(workspace, request, once(put).chain(attribute_removals(id)))
     }
 
-    /// Removes a version. `expired` is the version's timestamp if a lifecycle rule removes it.
+    /// Removes a version unless it is locked. `expired` is the version's timestamp if a lifecycle
+    /// rule removes it.
     fn remove_version<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
@@ -340,6 +382,9 @@ impl Preparation {
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let version = visible_version(workspace, request, id)?;
         let row = workspace.row(&request.record().sub_row(id.clone()))?;
+        if let Err(locked) = Lock::of_row(row).check_removal(request.lock_time) {
+            return Ok(Err(locked.into()));
+        }
         let is_stored = row.is_some();
         let part = id.clone();
         // A delete must succeed even when the quota is exhausted. In that case, skip the tombstone

@@ -1,8 +1,12 @@
 //! The in-memory disk of a test node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
 use super::stall::Stall;
+use crate::model::placement::CopyId;
 use crate::node::NodePorts;
 use crate::node::kit::ports_on;
 use crate::ports::clock::Clock;
@@ -18,6 +22,8 @@ pub(crate) struct Disk {
     /// Object data.
     pub(crate) chunks: Arc<ChunkMemory>,
     pub(crate) stall: Arc<Stall>,
+    /// The data of the placement engines.
+    pub(crate) copies: Arc<Mutex<BTreeMap<CopyId, Disk>>>,
 }
 
 impl Disk {
@@ -32,8 +38,15 @@ impl Disk {
         }
         let store = Arc::new(MemoryStore::new());
         store.write(&[image], Durability::Synced).unwrap();
+        let copies = self
+            .copies
+            .lock()
+            .iter()
+            .map(|(copy, disk)| (*copy, disk.snapshot()))
+            .collect();
         Self {
             store,
+            copies: Arc::new(Mutex::new(copies)),
             chunks: Arc::clone(&self.chunks),
             stall: Arc::default(),
         }

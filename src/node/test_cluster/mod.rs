@@ -21,6 +21,7 @@ pub(crate) mod feeds;
 mod lifecycle_test;
 mod node;
 pub(crate) mod objects;
+mod placements;
 mod poll;
 mod stall;
 
@@ -91,6 +92,14 @@ impl ClusterBuilder {
             self.tables.push(node);
         }
         self
+    }
+
+    /// Adds a region that connects only to `hubs`.
+    pub(crate) fn spoke(self, id: &str, nodes: usize, hubs: &[&str]) -> Self {
+        let index = self.tables.len();
+        let mut builder = self.region(id, nodes);
+        builder.tables.insert(index + 1, format!("hubs = {hubs:?}"));
+        builder
     }
 
     /// Sets the number of partitions (default 4). Raft groups carry several partitions only if

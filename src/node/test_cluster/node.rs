@@ -8,13 +8,14 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
+use super::placements::MemoryStorage;
 use super::{Disk, until, wait_until};
 use crate::api::s3::client_test as s3;
 use crate::api::test_client::{Headers, TestResponse, send};
 use crate::config::ClusterConfig;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, NodeId, PartitionId, ReplicaId};
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::node::{Assembly, Fence, NodePorts, kit, wiring};
 use crate::objects::Objects;
 use crate::ports::clock::Clock as _;
@@ -49,6 +50,11 @@ impl Deref for ClusterNode {
 
 impl ClusterNode {
     pub(super) async fn start(config: &ClusterConfig, id: NodeId, disk: Disk, mut ports: NodePorts) -> Self {
+        ports.placements = Some(Arc::new(MemoryStorage {
+            node: id,
+            disk: disk.clone(),
+            clock: Arc::clone(&ports.clock),
+        }));
         let fence = Fence::new(ports.committer);
         ports.committer = Arc::<Fence>::clone(&fence);
         ports.store = fence.store(ports.store);

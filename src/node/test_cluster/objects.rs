@@ -139,7 +139,7 @@ impl ClusterNode {
         let range = range.start as u64..range.end as u64;
         let (bucket, key) = (photos(), key(name));
         let admission = self.coordinator().admitter.admit(0, None)?;
-        let opening = self.objects.open(&bucket, &key, version, range, &admission);
+        let opening = self.objects.open(&bucket, &key, version, None, range, &admission);
         let (mut reader, mut read) = (Box::pin(opening).await?, Vec::new());
         while let Some(bytes) = reader.next().await {
             read.extend_from_slice(&bytes?);

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::placements::{EngineRouter, Residency};
 use crate::api::relay::Relay;
+use crate::api::s3::access_log::AccessLogBuffer;
 use crate::api::s3::state::S3Api;
 use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
 use crate::api::v1::auth::throttle::SignInThrottle;
@@ -31,26 +33,50 @@ pub(crate) fn build(
         write_timeout: config.http.request_timeout,
         body_timeout: Duration::from_millis(limits::BODY_READ_MS_MAX),
         node_urls: config.http_urls(),
+        secondaries: config.secondaries.clone(),
         zones: config
             .nodes()
             .filter_map(|(_, node)| Some((node.id.to_string(), node.zone.as_ref()?.to_string())))
             .collect(),
         s3_url: config.s3_url(&node.identity.node),
-        s3_domain: config.objects.domain.clone(),
+        s3_urls: config
+            .nodes()
+            .filter_map(|(region, node)| Some((region.id, config.s3_url(&node.id)?)))
+            .collect(),
+        s3_domains: config
+            .dns
+            .iter()
+            .flat_map(|dns| dns.s3_domains())
+            .chain(config.objects.domain.clone())
+            .collect(),
+        dns: config.dns.clone(),
         s3_global_names: config.objects.global_names,
         s3_acls: config.objects.acls,
+        encrypts_at_rest: config.encryption.is_some(),
         sinks: config.sinks.clone(),
     });
+    let residency = Residency {
+        region: node.identity.region,
+        scope: node.scope.clone(),
+        groups: Arc::clone(
+            node.parent
+                .as_ref()
+                .map_or(&node.groups, |parent| &parent.handles.groups),
+        ),
+    };
+    let engines = Arc::new(EngineRouter::new(residency.clone(), Arc::clone(&node.counters)));
     let security = Arc::new(Security {
+        residency,
         access: Arc::clone(&node.access),
         authorizer: Arc::clone(&node.authorizer),
-        rate_limiter: Arc::new(rate_limiter(node)),
+        rate_limiter: Arc::new(rate_limiter(node.global())),
         sign_ins: SignInThrottle::default(),
         audit: node.audit.clone(),
         clock: Arc::clone(&node.clock),
         entropy: Arc::clone(&node.entropy),
     });
     let data = DataApi {
+        merge_handlers: Arc::clone(&coordinator.merge_handlers),
         relay: Relay::new(Arc::clone(&coordinator.relay_router)),
         identity: node.identity,
         settings: Arc::clone(&settings),
@@ -66,25 +92,29 @@ pub(crate) fn build(
         feeds: Arc::clone(&consumers.feeds),
     };
     let cluster = ClusterApi {
+        scope: node.scope.clone(),
         identity: node.identity,
         settings: Arc::clone(&settings),
         clock: Arc::clone(&node.clock),
         namespaces: Arc::clone(&node.namespaces),
         partitions: Arc::clone(&node.partitions),
-        workers: node.workers.clone(),
         admitter: Arc::clone(&coordinator.admitter),
         sessions: Arc::clone(&coordinator.sessions),
         regions: Arc::clone(&coordinator.regions),
         access_keys: Arc::clone(&coordinator.access_keys),
         audit_heads: Arc::clone(&coordinator.audit_heads),
+        iam: Arc::clone(&coordinator.iam),
         departures: Arc::clone(&coordinator.departures),
         departure_survey: Arc::clone(&coordinator.departure_survey),
         inspector: Arc::clone(&coordinator.inspector),
         missing_objects: MissingObjects(objects.clone()),
         objects: objects.clone(),
         security: Arc::clone(&security),
+        placement_admin: Arc::clone(&coordinator.placement_admin),
         region_admin: Arc::clone(&coordinator.region_admin),
         erasures,
+        merge_handlers: Arc::clone(&coordinator.merge_handlers),
+        kms_keys: Arc::clone(&coordinator.kms_keys),
         backups: Arc::clone(&consumers.backups),
         feeds: Arc::clone(&consumers.feeds),
         sinks: Arc::clone(&consumers.sinks),
@@ -92,12 +122,17 @@ pub(crate) fn build(
         replication_admin: Arc::clone(&coordinator.replication_admin),
     };
     let health = HealthApi {
+        identity: node.identity,
+        namespaces: Arc::clone(&node.namespaces),
         access: Arc::clone(&node.access),
         status: Arc::clone(&node.status),
         render_metrics,
         document: DOCUMENT.clone(),
     };
     let s3 = S3Api {
+        engines: Arc::clone(&engines),
+        scope: node.scope.clone(),
+        placements: Arc::clone(&coordinator.placements),
         identity: node.identity,
         settings: Arc::clone(&settings),
         security: Arc::clone(&security),
@@ -108,12 +143,15 @@ pub(crate) fn build(
         admitter: Arc::clone(&coordinator.admitter),
         sessions: Arc::clone(&coordinator.sessions),
         regions: Arc::clone(&coordinator.regions),
+        kms_keys: Arc::clone(&coordinator.kms_keys),
         replicas: Arc::clone(&coordinator.replicas),
         objects,
+        access_logs: AccessLogBuffer::new(&config.objects, Arc::clone(&node.counters)),
         tracer: Arc::clone(&node.tracer),
         observer: Arc::clone(&observer),
     };
     let native = NativeApi {
+        engines,
         settings,
         security,
         tracer: Arc::clone(&node.tracer),

@@ -35,7 +35,11 @@ pub(crate) fn build(
     } = coordinator;
     let (retention, frontier) = (cluster.replication.feed_retention, Arc::default());
     let (configs, objects) = (cluster.sinks.clone(), objects.clone());
+    let placement = node.scope.placement;
     let backups = Backups {
+        scope: node.scope.clone(),
+        placements: Arc::clone(&coordinator.placements),
+        global_database: node.parent.as_ref().map(|parent| parent.handles.database.clone()),
         configs: cluster.backups.clone(),
         scratch: scratch.to_owned(),
         disk_reserve_bytes: cluster.storage.disk_reserve_bytes,
@@ -44,15 +48,17 @@ pub(crate) fn build(
         access: Arc::clone(&node.access),
         counters: Arc::clone(&node.counters),
         log: Arc::clone(log),
-        jobs: component!(Jobs: node.{entropy}, log, iam),
+        jobs: component!(Jobs: node.{entropy, scope}, log, iam),
         admitter: Arc::clone(admitter),
+        merge_handlers: Arc::clone(&coordinator.merge_handlers),
+        kms_keys: Arc::clone(&coordinator.kms_keys),
         objects: objects.clone(),
         fetcher: row_fetcher(node),
         raft: raft.cloned(),
     };
     LogConsumers {
-        feeds: component!(Feeds: node.{namespaces, consumers}, log, iam, retention, frontier),
-        sinks: component!(Sinks: node.{consumers, counters}, configs, log, iam, admitter, objects),
+        feeds: component!(Feeds: node.{scope, namespaces, consumers}, log, iam, retention, frontier, placement),
+        sinks: component!(Sinks: node.{consumers, counters}, configs, log, iam, admitter, objects, placement),
         backups: Arc::new(backups),
     }
 }

@@ -7,6 +7,7 @@ use crate::coordinator::access_keys::AccessKeys;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::agreement::Agreement;
 use crate::coordinator::audit_head::AuditHeads;
+use crate::coordinator::bindings::Bindings;
 use crate::coordinator::buckets::Buckets;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::coordinator::configuration::Configuration;
@@ -16,6 +17,8 @@ use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::departures::Departures;
 use crate::coordinator::dropped_data::DroppedData;
 use crate::coordinator::elections::Elections;
+use crate::coordinator::encryption::EncryptionAdmin;
+use crate::coordinator::escrow::{Escrow, Rebalancer};
 use crate::coordinator::executor::Executor;
 use crate::coordinator::failover::Failover;
 use crate::coordinator::forward::Forwarder;
@@ -25,11 +28,16 @@ use crate::coordinator::handovers::Handovers;
 use crate::coordinator::home_claims::HomeClaims;
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::inspector::Inspector;
+use crate::coordinator::kms_keys::KmsKeys;
 use crate::coordinator::local_chunks::LocalChunks;
 use crate::coordinator::membership::Membership;
+use crate::coordinator::merge_handlers::MergeHandlers;
+use crate::coordinator::missed_bindings::MissedBindings;
 use crate::coordinator::node_admin::NodeAdmin;
 use crate::coordinator::node_forwarder::NodeForwarder;
 use crate::coordinator::peers::PeerHandler;
+use crate::coordinator::placement_admin::PlacementAdmin;
+use crate::coordinator::placements::PlacementRouter;
 use crate::coordinator::reader::Reader;
 use crate::coordinator::region_admin::RegionAdmin;
 use crate::coordinator::region_log::RegionLog;
@@ -47,7 +55,10 @@ use crate::health::status::RequestTotalsFn;
 use crate::node::wiring::handles::Handles;
 use crate::partition::PartitionHandle;
 use crate::peers::PeerConnections;
+use crate::peers::placements::PlacementListeners;
 use crate::peers::request_handler::RequestHandlerSlot;
+use crate::ports::back_reference::BackReference;
+use crate::ports::clock::Clock as _;
 use crate::ports::link::CredentialsFn;
 use crate::region::RaftHandles;
 use crate::replication::shipper::Shippers;
@@ -78,13 +89,16 @@ pub(crate) struct CoordinatorParts {
     pub(crate) credentials: CredentialsFn,
     pub(crate) request_totals: RequestTotalsFn,
     pub(crate) local_peers: PeerConnections,
+    pub(crate) placement_listeners: Arc<PlacementListeners>,
     pub(crate) configuration: Arc<dyn Configuration>,
+    pub(crate) encryption: Option<Arc<dyn EncryptionAdmin>>,
 }
 
 /// The components from which the API and the object layer are built. The node serves requests from
 /// peers until this value is dropped.
 pub(crate) struct Coordinator {
     pub(crate) executor: Arc<Executor>,
+    pub(crate) placements: Arc<PlacementRouter>,
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) regions: Arc<Regions>,
     pub(crate) relay_router: Arc<RelayRouter>,
@@ -97,13 +111,15 @@ pub(crate) struct Coordinator {
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
     pub(crate) access_keys: Arc<AccessKeys>,
     pub(crate) iam: Arc<IamRecords>,
+    pub(crate) merge_handlers: Arc<MergeHandlers>,
+    pub(crate) kms_keys: Arc<KmsKeys>,
     pub(crate) region_log: Arc<RegionLog>,
     pub(crate) audit_heads: Arc<AuditHeads>,
     pub(crate) departures: Arc<Departures>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
     pub(crate) inspector: Arc<Inspector>,
-    #[cfg(test)]
     pub(crate) membership: Arc<Membership>,
+    pub(crate) placement_admin: Arc<PlacementAdmin>,
     pub(crate) region_admin: Arc<RegionAdmin>,
     pub(crate) node_admin: Arc<NodeAdmin>,
     pub(crate) replication_admin: Arc<ReplicationAdmin>,
@@ -118,7 +134,7 @@ pub(crate) struct Coordinator {
 #[expect(clippy::too_many_lines, reason = "a table with one entry per component")]
 pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let (handles, shippers, raft) = (parts.handles, parts.shippers, parts.raft);
-    let (credentials, configuration) = (parts.credentials, parts.configuration);
+    let (credentials, configuration, encryption) = (parts.credentials, parts.configuration, parts.encryption);
     let (request_totals, local_peers) = (parts.request_totals, parts.local_peers);
     let (max_staleness, region_table) = (parts.max_staleness, parts.region_table);
     let router = raft.as_ref().map(|raft| Arc::clone(&raft.router));
@@ -132,7 +148,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let replicas = component!(Replicas:
         node.{identity, clock, groups, partitions, homes, resync_progress}, read_index, forwarded_writes);
     let sessions = component!(Sessions:
-        node.{identity, clock, hybrid_clock, database, local_replica, peers, partitions, namespaces},
+        node.{identity, clock, hybrid_clock, database, local_replica, peers, partitions, scope},
         router, tokens, replicas);
     let global_quorum = component!(GlobalQuorum:
         node.{identity, peers, groups, partitions, namespaces}, handles, shippers);
@@ -145,12 +161,12 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         regions, replicas, sessions, global_quorum, staleness, home_claims);
     let reader = component!(Reader: node.{identity, clock, database, partitions, namespaces, quotas});
     let writer = component!(Writer:
-        node.{clock, partitions, namespaces}, handles, leader_writes, replicas);
+        node.{clock, counters, peers, partitions, namespaces}, handles, leader_writes, replicas);
     let node_forwarder = component!(NodeForwarder:
         node.{identity, namespaces, tracer}, raft, replicas, global_quorum);
     let gatherer = component!(Gatherer: node.{identity}, replicas, node_forwarder);
     let forwarder = component!(Forwarder:
-        node.{identity}, regions, replicas, sessions, node_forwarder, gatherer);
+        node.{identity, counters}, regions, replicas, sessions, node_forwarder, gatherer);
     let failover = component!(Failover:
         node.{identity, peers, groups, counters},
         regions, replicas, sessions, guarantees, node_forwarder, gatherer);
@@ -165,26 +181,59 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, entropy, peers, local_replica}, admitter, settings_store);
     let elections = component!(Elections:
         node.{identity, clock, peers, partitions, namespaces}, regions, settings_store, agreement);
+    let bindings = component!(Bindings:
+        node.{identity, clock, partitions, namespaces, placements},
+        regions, settings_store, confirmations, elections);
+    let handler_store = Arc::clone(&node.global().database.store);
     let settings = component!(Settings:
         node.{identity, namespaces},
-        regions, replicas, settings_store, confirmations, buckets, handovers, elections);
+        regions, replicas, settings_store, confirmations, buckets, handovers, elections, handler_store, bindings);
+    let transfers = Arc::default();
+    let escrow = component!(Escrow:
+        node.{clock, peers, local_replica, namespaces, counters},
+        shippers, regions, sessions, global_quorum, reader, writer, transfers);
+    let started_at = node.clock.tick();
+    let missed_bindings = component!(MissedBindings:
+        node.{clock, peers, partitions, quotas}, replicas, started_at);
     let executor = component!(Executor:
-        node.{identity, groups, namespaces},
-        admitter, replicas, guarantees, reader, writer, forwarder, failover, settings);
+        node.{identity, groups, namespaces, scope, placements},
+        admitter, replicas, guarantees, reader, writer, escrow, forwarder, failover, settings, missed_bindings);
+    let (compiled, upload_lock) = (Arc::default(), Arc::default());
+    let merge_handlers = component!(MergeHandlers:
+        node.{database, namespaces, counters}, settings_store, confirmations, executor, compiled, upload_lock);
+    let create_lock = Arc::default();
+    let kms_keys = component!(KmsKeys:
+        node.{database, clock, namespaces, access, counters},
+        regions, settings_store, confirmations, executor, create_lock);
     let iam = component!(IamRecords: node.{clock}, executor);
     let access_keys = component!(AccessKeys:
         node.{identity, clock, peers, groups, access}, replicas, sessions, iam);
     let audit_heads = component!(AuditHeads: node.{identity, clock, database}, replicas, iam);
+    // Only the global engine stores merge handlers, KMS keys, access keys and audit log heads.
+    let (merge_handlers, kms_keys, access_keys, audit_heads) = match &node.parent {
+        Some(parent) => (
+            Arc::clone(&parent.coordinator.merge_handlers),
+            Arc::clone(&parent.coordinator.kms_keys),
+            Arc::clone(&parent.coordinator.access_keys),
+            Arc::clone(&parent.coordinator.audit_heads),
+        ),
+        None => (merge_handlers, kms_keys, access_keys, audit_heads),
+    };
     let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor);
     let dropped_data = component!(DroppedData:
         node.{database, local_replica, peers, groups, partitions, namespaces, quotas}, handles, admitter, executor);
     let inspector = component!(Inspector: node.{identity, status}, credentials, request_totals, executor);
-    let node_admin = component!(NodeAdmin: node.{identity, local_replica, peers}, raft, configuration);
+    let engines = Arc::clone(&node.operations.node_admins);
+    let node_admin = component!(NodeAdmin:
+        node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines);
     let membership = component!(Membership:
         node.{identity, clock, peers, nodes, groups},
         region_table, raft, replicas, agreement, executor, inspector);
     let region_admin = component!(RegionAdmin:
         node.{identity, peers, groups, partitions, local_replica}, region_table, membership);
+    let placement_listeners = parts.placement_listeners;
+    let placement_admin = component!(PlacementAdmin:
+        node.{identity, peers, namespaces}, membership, global_quorum, placement_listeners);
     let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub});
     let local_chunks = component!(LocalChunks:
         node.{identity, clock, chunks, peers, groups, partitions, admissions, quotas, violations});
@@ -194,7 +243,8 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let departure_survey = component!(DepartureSurvey:
         node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
     let departures = component!(Departures:
-        node.{identity, clock, peers, groups, partitions}, membership, handovers, executor, departure_survey);
+        node.{identity, clock, local_replica, peers, groups, partitions},
+        membership, handovers, executor, departure_survey);
     let max_clock_drift = parts.max_clock_drift;
     let region_log = component!(RegionLog:
         node.{identity, clock, database, peers, groups, partitions}, replicas, router, max_clock_drift);
@@ -207,8 +257,15 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
 
     let weak_handler = Arc::downgrade(&peer_handler);
     node.peer_handler.set(weak_handler);
+    if node.scope.placement.is_none() {
+        node.placements.register(None, &executor);
+        node.placements
+            .membership
+            .get_or_init(|| BackReference::new(&membership));
+    }
     Coordinator {
         executor,
+        placements: Arc::clone(&node.placements),
         admitter,
         regions,
         replicas,
@@ -219,13 +276,15 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         chunk_replicator,
         access_keys,
         iam,
+        merge_handlers,
+        kms_keys,
         region_log,
         audit_heads,
         departures,
         departure_survey,
         inspector,
-        #[cfg(test)]
         membership,
+        placement_admin,
         region_admin,
         node_admin,
         replication_admin,
@@ -244,10 +303,13 @@ pub(crate) fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supe
     Arc::clone(&coordinator.handovers).start(executor, supervisor);
     Arc::clone(&coordinator.region_admin).start(supervisor);
     Arc::clone(&coordinator.departures).start(supervisor);
-    Arc::clone(&coordinator.access_keys).start(supervisor);
+    if node.parent.is_none() {
+        Arc::clone(&coordinator.access_keys).start(supervisor);
+    }
     Arc::clone(&coordinator.usage_refresher).start(supervisor);
     Arc::clone(&coordinator.dropped_data).start(supervisor);
-    if let Some(log) = &node.audit {
+    Rebalancer::start(Arc::clone(&coordinator.executor), supervisor);
+    if let (Some(log), None) = (&node.audit, &node.parent) {
         Arc::clone(&coordinator.audit_heads).start(Arc::clone(log), supervisor);
     }
 }

@@ -10,17 +10,23 @@ use crate::partition::PartitionHandle;
 use crate::region::RaftHandles;
 use crate::supervision::Supervisor;
 
-/// Builds the service that starts and lists erasures.
-pub(crate) fn build(node: &Handles, coordinator: &Coordinator, raft: Option<&RaftHandles>) -> Arc<Erasures> {
-    let records = ErasureRecords {
+fn records(node: &Handles, coordinator: &Coordinator, raft: Option<&RaftHandles>) -> ErasureRecords {
+    ErasureRecords {
         identity: node.identity,
         database: node.database.clone(),
         peers: Arc::clone(&node.peers),
         router: raft.map(|raft| Arc::clone(&raft.router)),
         iam: Arc::clone(&coordinator.iam),
-    };
+    }
+}
+
+/// Builds the service that starts and lists erasures.
+pub(crate) fn build(node: &Handles, coordinator: &Coordinator, raft: Option<&RaftHandles>) -> Arc<Erasures> {
+    let parent = node.parent.as_ref();
     Arc::new(Erasures {
-        records: Arc::new(records),
+        records: Arc::new(records(node, coordinator, raft)),
+        engine: node.scope.clone(),
+        global_records: parent.map(|parent| records(&parent.handles, &parent.coordinator, None)),
         clock: Arc::clone(&node.clock),
         entropy: Arc::clone(&node.entropy),
         groups: Arc::clone(&node.groups),

@@ -1,8 +1,8 @@
 //! The handles that a node's components share, and the code that connects them.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use crate::admission::Admissions;
 use crate::auth::audit::AuditLog;
@@ -12,7 +12,9 @@ use crate::catalog::consumers::ConsumerCatalog;
 use crate::catalog::homes::Homes;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
+use crate::catalog::scope::EngineScope;
 use crate::config::ReplicationOptions;
+use crate::coordinator::placements::PlacementRouter;
 use crate::health::checker::HealthChecker;
 use crate::health::monitor::HealthMonitor;
 use crate::health::scrub::ScrubState;
@@ -23,6 +25,8 @@ use crate::model::hlc::HybridClock;
 use crate::model::pauses::LinkPauses;
 use crate::model::replication::resync::ResyncProgress;
 use crate::model::tick::Tick;
+use crate::node::placements::{Engines, ParentEngine};
+use crate::node::wiring::operations::Operations;
 use crate::peers::request_handler::RequestHandlerSlot;
 use crate::ports::chunks::ChunkStore;
 use crate::ports::clock::ClusterClock;
@@ -33,6 +37,7 @@ use crate::supervision::Registry;
 use crate::telemetry::counts::NodeCounters;
 use crate::telemetry::tracer::{TraceOptions, Tracer};
 use crate::telemetry::violations::Violations;
+use crate::topology::counterparts::Counterparts;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::local_replica::LocalReplica;
@@ -46,6 +51,13 @@ use crate::topology::salvage::SalvageRequests;
 /// only the fields that it uses (decision 0062). Every field is cheap to clone.
 pub struct Handles {
     pub identity: NodeIdentity,
+    pub scope: EngineScope,
+    /// Shared by all engines of the node.
+    pub placements: Arc<PlacementRouter>,
+    /// The node's global engine. `None` in the global engine itself.
+    pub parent: Option<Arc<ParentEngine>>,
+    /// The placement engines that this engine hosts. Always empty in a placement's engine.
+    pub(crate) engines: Arc<Engines>,
     pub clock: Arc<ClusterClock>,
     pub hybrid_clock: Arc<HybridClock>,
     pub database: Database,
@@ -77,6 +89,7 @@ pub struct Handles {
     pub resync_progress: Arc<Mutex<ResyncProgress>>,
     /// Status of the activities in the node's supervision tree.
     pub workers: Registry,
+    pub(crate) operations: Arc<Operations>,
     /// The audit log, or `None` if auditing is disabled.
     pub audit: Option<Arc<AuditLog>>,
     /// This node's identity in the region's Raft groups. `None` in a single-node region, which has
@@ -95,6 +108,7 @@ impl std::fmt::Debug for Handles {
 /// The ports, settings and stored state from which the handles are created.
 pub(crate) struct HandleParts {
     pub(crate) identity: NodeIdentity,
+    pub(crate) parent: Option<Arc<ParentEngine>>,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) database: Database,
     pub(crate) nodes: Arc<NodeTable>,
@@ -115,6 +129,11 @@ pub(crate) struct HandleParts {
 }
 
 impl Handles {
+    /// Returns the handles of the node's global engine.
+    pub(crate) fn global(&self) -> &Self {
+        self.parent.as_ref().map_or(self, |parent| &parent.handles)
+    }
+
     /// Loads the catalogs and creates all handles. A handle refers only to handles created before
     /// it, so there are no reference cycles.
     #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
@@ -128,7 +147,10 @@ impl Handles {
             Arc::clone(&parts.entropy),
         );
         let violations = Arc::new(Violations::default());
-        let admissions = Arc::new(Admissions::default());
+        let global = parts.parent.as_ref().map(|parent| Arc::clone(&parent.handles));
+        let global = global.as_deref();
+        let admissions = global.map(|global| global.admissions.for_placement());
+        let admissions = Arc::new(admissions.unwrap_or_default());
         let chunks = Arc::new(NodeChunks::new(parts.chunks, database.clone()));
         let partitions = Arc::new(PartitionTable::new(identity.partitions));
         let peers = parts.peers;
@@ -142,13 +164,43 @@ impl Handles {
             Arc::clone(&partitions),
         ));
         let store = database.store.as_ref();
-        let namespaces = Arc::new(NamespaceCatalog::load(store)?);
-        let access = Arc::new(AccessCatalog::load(
-            store,
-            parts.access,
-            started_at,
-            Arc::clone(&violations),
-        )?);
+        let tenants = global.map(|global| Arc::clone(&global.namespaces));
+        let namespaces = Arc::new(NamespaceCatalog::load(store)?.with_tenants_of(tenants));
+        let scope = match &parts.parent {
+            Some(parent) => EngineScope {
+                placement: Some(parent.id),
+                ..parent.handles.scope.clone()
+            },
+            None => EngineScope {
+                placement: None,
+                global_namespaces: Arc::clone(&namespaces),
+                global_peers: Arc::clone(&peers),
+            },
+        };
+        let access = match global {
+            Some(global) => Arc::clone(&global.access),
+            None => Arc::new(AccessCatalog::load(
+                store,
+                parts.access,
+                started_at,
+                Arc::clone(&violations),
+            )?),
+        };
+        let global_quotas = scope.name().zip(global.map(|global| &*global.quotas));
+        let placements = match &parts.parent {
+            Some(parent) => Arc::clone(&parent.handles.placements),
+            None => Arc::new(PlacementRouter {
+                region: identity.region,
+                clock: Arc::clone(&clock),
+                peers: Arc::clone(&peers),
+                namespaces: Arc::clone(&namespaces),
+                access: Arc::clone(&access),
+                engines: RwLock::default(),
+                membership: OnceLock::new(),
+            }),
+        };
+        let engines = Arc::<Engines>::default();
+        let hosted = Arc::clone(&engines);
         let checker = Arc::new(HealthChecker {
             identity,
             clock: Arc::clone(&clock),
@@ -160,6 +212,8 @@ impl Handles {
             monitor: Arc::new(HealthMonitor::new(parts.health, started_at)),
             scrub: Arc::default(),
             workers: parts.workers.clone(),
+            placements: Counterparts::default(),
+            pending_placements: Box::new(move || hosted.pending()),
             resync_progress: Arc::default(),
             log_retention_bytes: parts.replication.log_retention_bytes,
         });
@@ -172,19 +226,24 @@ impl Handles {
                 Arc::clone(&peers),
                 Arc::clone(&violations),
             )),
+            // Bucket policies belong to this engine, but the global engine replicates access keys.
             authorizer: Arc::new(Authorizer {
                 namespaces: Arc::clone(&namespaces),
                 access: Arc::clone(&access),
-                clock: Arc::clone(&clock),
-                peers: Arc::clone(&peers),
-                groups: Arc::clone(&groups),
-                partitions: Arc::clone(&partitions),
+                clock: Arc::clone(global.map_or(&clock, |global| &global.clock)),
+                peers: Arc::clone(&scope.global_peers),
+                groups: Arc::clone(global.map_or(&groups, |global| &global.groups)),
+                partitions: Arc::clone(global.map_or(&partitions, |global| &global.partitions)),
             }),
             consumers: Arc::new(ConsumerCatalog::new(
                 Arc::clone(&database.store),
                 Arc::clone(&partitions),
             )),
-            quotas: Arc::new(Quotas::new(Arc::clone(&namespaces), identity.partitions)),
+            quotas: Arc::new(Quotas::new(
+                Arc::clone(&namespaces),
+                identity.partitions,
+                global_quotas,
+            )),
             homes: Arc::new(Homes::new(
                 identity,
                 Arc::clone(&namespaces),
@@ -202,6 +261,10 @@ impl Handles {
             scrub: Arc::clone(&checker.scrub),
             resync_progress: Arc::clone(&checker.resync_progress),
             health_checker: checker,
+            scope,
+            placements,
+            parent: parts.parent,
+            engines,
             identity,
             clock,
             database,
@@ -217,12 +280,13 @@ impl Handles {
             violations,
             hybrid_clock: Arc::default(),
             salvage: Arc::default(),
+            operations: Arc::default(),
             counters: Arc::default(),
             peer_handler: Arc::default(),
             tracer: Arc::new(tracer),
             entropy: parts.entropy,
             replication: parts.replication,
-            audit: parts.audit,
+            audit: global.map_or(parts.audit, |global| global.audit.clone()),
             workers: parts.workers,
             membership: parts.membership.map(Arc::new),
         })

@@ -3,13 +3,25 @@
 use std::sync::Arc;
 
 use crate::api::RenderMetrics;
+use crate::node::metrics_page::merge_pages;
 use crate::node::wiring::handles::Handles;
 
 /// Renders the metrics of a node as OpenMetrics text.
 pub(crate) type MetricsHook = Box<dyn Fn(&Handles) -> String + Send + Sync>;
 
-/// Returns a function that renders the metrics of `node`.
+/// Returns a function that renders the metrics of `node` and of its placement engines.
 pub(crate) fn bind(node: &Arc<Handles>, render: MetricsHook) -> RenderMetrics {
-    let node = Arc::clone(node);
-    Box::new(move || render(&node))
+    let (handles, operations) = (Arc::clone(node), Arc::clone(&node.operations));
+    let render: Arc<RenderMetrics> = Arc::new(Box::new(move || render(&handles)));
+    if let Some(parent) = &node.parent {
+        parent
+            .handles
+            .operations
+            .metrics
+            .register(parent.id.name, &render);
+    }
+    Box::new(move || {
+        let engines = operations.metrics.running().into_iter();
+        engines.fold(render(), |page, (_, engine)| merge_pages(&page, &engine()))
+    })
 }

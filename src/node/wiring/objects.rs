@@ -86,7 +86,7 @@ pub(crate) fn start(
     });
     Arc::clone(&sweeper).start(supervisor);
     let lifecycle = Arc::new(lifecycle(node, coordinator));
-    Arc::clone(&lifecycle).start(supervisor);
+    Arc::clone(&lifecycle).start(cluster.objects.lifecycle_interval, supervisor);
     OrphanedUploads::start(lifecycle, Arc::clone(&node.namespaces), supervisor);
     let (chunks, interval) = (Arc::clone(&node.chunks), cluster.storage.scrub_interval);
     ChunkScrubber::start(node.identity.region, chunks, interval, supervisor);

@@ -43,10 +43,11 @@ impl From<&Handles> for EngineServices {
             catalogs: Catalogs {
                 loader: Arc::new(CatalogLoader {
                     namespaces: Arc::clone(&node.namespaces),
-                    access: Arc::clone(&node.access),
+                    access: node.parent.is_none().then(|| Arc::clone(&node.access)),
                     database: node.database.clone(),
                 }),
                 namespaces: Arc::clone(&node.namespaces),
+                scope: node.scope.clone(),
                 quotas: Arc::clone(&node.quotas),
                 partition_count: node.identity.partitions,
             },

@@ -52,6 +52,7 @@ pub(crate) fn build(
     let parts = RaftParts {
         identity: node.identity,
         local: Arc::clone(membership),
+        local_replica: Arc::clone(&node.local_replica),
         factor: region.replication_factor(),
         configured: nodes.collect(),
         floor: floor.unwrap_or(Hlc::ZERO),

@@ -76,6 +76,7 @@ pub(crate) fn links(node: &Handles, handles: &Arc<[PartitionHandle]>, shippers: 
             shippers,
         },
         commits: CommitReceiver {
+            hubs: node.peers.routing.layout.clone(),
             region: node.identity.region,
             clock: Arc::clone(&node.clock),
             groups: Arc::clone(&node.groups),

@@ -3,13 +3,14 @@
 //! Commits are located through the sequence number index, so interleaved entries from other regions
 //! add almost no cost.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::model::ids::PartitionId;
+use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::replication::outbox::{Hold, Outbox};
 use crate::model::tick::Tick;
@@ -17,7 +18,7 @@ use crate::model::vector::Dot;
 use crate::ports::blocking::BlockingTaskError;
 use crate::ports::store::Store;
 use crate::replication::shipper::ShipperShared;
-use crate::storage::partition::{ReadError, commits_from};
+use crate::storage::partition::{LogEntry, ReadError, commits_from};
 use crate::wire::messages::{Commits, TracedCommit};
 
 /// Maximum number of changes to read directly on the async task. Reading this many takes a few
@@ -37,6 +38,8 @@ struct ReadyCommit {
 struct ChangeSpan {
     first: Dot,
     last_seq: u64,
+    /// Whether the changes originated in another region.
+    is_relayed: bool,
 }
 
 /// Ranges to read from one partition's log.
@@ -61,6 +64,21 @@ type ReadPart = (PartitionId, Result<ReadOutcome, ReadError>);
 struct BatchBudget {
     changes: u64,
     bytes: usize,
+}
+
+impl BatchBudget {
+    /// Appends `entry` to `commits` and deducts its size. Returns `false` if it does not fit.
+    fn push(&mut self, entry: LogEntry, commits: &mut Vec<ReadyCommit>) -> bool {
+        let (changes, bytes) = (entry.header.changes, entry.commit);
+        if (changes > self.changes || bytes.len() > self.bytes) && !commits.is_empty() {
+            return false;
+        }
+        self.changes = self.changes.saturating_sub(changes);
+        self.bytes = self.bytes.saturating_sub(bytes.len());
+        let last = entry.header.last();
+        commits.push(ReadyCommit { last, changes, bytes });
+        true
+    }
 }
 
 /// A batch, and the partitions whose log could not be read.
@@ -98,6 +116,7 @@ pub(super) fn lane_partitions(
 pub(super) async fn collect(
     shared: &ShipperShared,
     outbox: &mut Outbox,
+    origins: &[RegionId],
     partitions: impl Iterator<Item = PartitionId>,
     now: Tick,
     retry: Duration,
@@ -107,7 +126,7 @@ pub(super) async fn collect(
         if outbox.may_send(partition, now) {
             parts.push(PartitionSpans {
                 partition,
-                spans: unsent_spans(shared, outbox, partition),
+                spans: unsent_spans(shared, outbox, origins, partition),
                 capacity: outbox.available_commit_slots(partition) as u64,
             });
         }
@@ -175,30 +194,38 @@ fn assemble_batch(
     collected
 }
 
-/// Returns the number of this region's changes that have not been sent.
-pub(super) fn unsent_changes(shared: &ShipperShared, outbox: &Outbox) -> u64 {
-    let local = shared.identity.region;
+/// Returns the number of changes from `origins` that have not been sent.
+pub(super) fn unsent_changes(shared: &ShipperShared, outbox: &Outbox, origins: &[RegionId]) -> u64 {
     let ids = shared.identity.partitions.ids();
     ids.map(|partition| {
         shared.partitions.read(partition, |view| {
-            outbox.pending_changes(partition, local, &view.vector)
+            outbox.pending_changes(partition, origins, &view.vector)
         })
     })
     .sum()
 }
 
-/// Returns the ranges of this region's unsent changes in a partition.
-fn unsent_spans(shared: &ShipperShared, outbox: &Outbox, partition: PartitionId) -> Vec<ChangeSpan> {
+/// Returns the ranges of unsent changes from `origins` in a partition.
+fn unsent_spans(
+    shared: &ShipperShared,
+    outbox: &Outbox,
+    origins: &[RegionId],
+    partition: PartitionId,
+) -> Vec<ChangeSpan> {
     let local = shared.identity.region;
     // The partition table only contains durable state.
     shared.partitions.read(partition, |view| {
-        let durable = view.vector.iter().filter(|dot| dot.replica.region == local);
+        let durable = view
+            .vector
+            .iter()
+            .filter(|dot| origins.contains(&dot.replica.region));
         let wanted = durable.map(|last| ChangeSpan {
             first: Dot {
                 replica: last.replica,
                 seq: outbox.next_seq(partition, &last.replica),
             },
             last_seq: last.seq,
+            is_relayed: last.replica.region != local,
         });
         // Skip incarnations whose changes have all been sent.
         wanted.filter(|span| span.first.seq <= span.last_seq).collect()
@@ -235,10 +262,49 @@ fn read_partition(
         changes: budget.changes.min(part.capacity),
         ..budget
     };
+    if part.spans.iter().any(|span| span.is_relayed) {
+        return read_interleaved(store, part, remaining);
+    }
     for span in &part.spans {
         if !read_replica(store, part.partition, *span, &mut remaining, &mut commits)? {
             return Ok(ReadOutcome::Missing(span.first));
         }
+    }
+    Ok(ReadOutcome::Commits(commits))
+}
+
+/// Reads the commits of several regions in timestamp order, which is a causal order. Sending one
+/// region's backlog first would fill the peer's inbox with commits that it cannot apply.
+///
+/// A gap in relayed changes is skipped, because a hub that has resynced does not have them in its
+/// log. The peer then fetches those changes from another region.
+fn read_interleaved(
+    store: &dyn Store,
+    part: &PartitionSpans,
+    mut remaining: BatchBudget,
+) -> Result<ReadOutcome, ReadError> {
+    let (mut commits, mut heads, mut unread) = (Vec::new(), BTreeMap::new(), part.spans.clone());
+    loop {
+        for span in unread.drain(..) {
+            let mut head = None;
+            commits_from(store, part.partition, span.first, |entry| {
+                head = (entry.header.first_seq == span.first.seq).then_some(entry);
+                ControlFlow::Break(())
+            })?;
+            if let Some(entry) = head {
+                heads.insert((entry.header.hlc, span.first), (span, entry));
+            } else if !span.is_relayed {
+                return Ok(ReadOutcome::Missing(span.first));
+            }
+        }
+        let Some((_, (mut span, entry))) = heads.pop_first() else {
+            break;
+        };
+        if !remaining.push(entry, &mut commits) {
+            break;
+        }
+        span.first.seq += commits.last().map_or(0, |commit| commit.changes);
+        unread.extend((span.first.seq <= span.last_seq).then_some(span));
     }
     Ok(ReadOutcome::Commits(commits))
 }
@@ -258,19 +324,11 @@ fn read_replica(
         if entry.header.first_seq != next || last.seq > wanted.last_seq {
             return ControlFlow::Break(());
         }
-        let is_over = entry.header.changes > remaining.changes || entry.commit.len() > remaining.bytes;
-        if is_over && !commits.is_empty() {
+        if !remaining.push(entry, commits) {
             is_full = true;
             return ControlFlow::Break(());
         }
-        remaining.changes = remaining.changes.saturating_sub(entry.header.changes);
-        remaining.bytes = remaining.bytes.saturating_sub(entry.commit.len());
         next = last.seq + 1;
-        commits.push(ReadyCommit {
-            last,
-            changes: entry.header.changes,
-            bytes: entry.commit,
-        });
         ControlFlow::Continue(())
     })?;
     // There is no gap if the read filled the batch or reached the end of the range.

@@ -4,18 +4,15 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::model::hlc::Hlc;
+use crate::model::hubs::routes::Announcement;
 use crate::model::mutation::{self, Mutation};
 use crate::model::replication::leadership::LeadershipClaim;
-use crate::model::replication::vector_stream::VectorStream;
+use crate::model::replication::vector_stream::{HEARTBEATS_PER_FULL, VectorStream};
 use crate::ports::clock::Clock as _;
 use crate::replication::leading;
 use crate::replication::shipper::ShipperShared;
 use crate::topology::link::Link;
 use crate::wire::messages::{Heartbeat, Message, Ping};
-
-/// Interval, in heartbeats, at which all version vectors are sent instead of only the changed ones.
-/// This repairs any missed update.
-const HEARTBEATS_PER_FULL: u32 = 25;
 
 /// The heartbeat channel of one connection, and the state last sent on it.
 pub(super) struct ControlStream {
@@ -23,16 +20,44 @@ pub(super) struct ControlStream {
     sent_vectors: VectorStream,
     /// The partitions that this node last reported leading.
     sent_leads: Option<LeadershipClaim>,
+    sent_routes: Option<Announcement>,
 }
 
 impl ControlStream {
-    pub(super) fn new(frames: mpsc::Sender<Bytes>) -> Self {
+    pub(super) fn new(frames: mpsc::Sender<Bytes>, has_hubs: bool) -> Self {
         Self {
             frames,
-            sent_vectors: VectorStream::default(),
+            sent_vectors: VectorStream::new(has_hubs),
             sent_leads: None,
+            sent_routes: None,
         }
     }
+
+    /// Sends `routes` if the peer does not have them yet and the queue has room.
+    pub(super) fn announce(&mut self, routes: &Announcement) {
+        if self.sent_routes.as_ref() != Some(routes)
+            && let Ok(permit) = self.frames.try_reserve()
+        {
+            permit.send(Message::Routes(routes.clone()).encode());
+            self.sent_routes = Some(routes.clone());
+        }
+    }
+
+    /// Sends the part of a heartbeat that the first hub of a tunnel cannot supply.
+    pub(super) fn send_echo(&self, shared: &ShipperShared, link: &Link) {
+        let (ping, echo) = pings(shared, link);
+        let _ = self.frames.try_send(Message::Echo { ping, echo }.encode());
+    }
+}
+
+/// Returns a new ping, and the last ping that was received from the peer before it.
+fn pings(shared: &ShipperShared, link: &Link) -> (Ping, Option<Ping>) {
+    let echo = link.last_ping();
+    let ping = Ping {
+        boot_id: shared.identity.boot_id,
+        tick: shared.clock.tick().as_micros(),
+    };
+    (ping, echo)
 }
 
 /// Sends heartbeats to one remote node, over successive connections.
@@ -49,9 +74,9 @@ impl HeartbeatSender {
         let Ok(permit) = control.frames.try_reserve() else {
             return;
         };
-        // Read the ping first, so that the heartbeat covers everything this region had acknowledged
-        // when the peer sent it.
-        let peer_ping = link.last_ping();
+        // Read the pings first, so that the heartbeat covers everything this region had
+        // acknowledged when either ping was created.
+        let (ping, echo) = pings(shared, link);
         // Read the highest local timestamp before the partition states, so that any timestamp
         // issued afterward is greater.
         let mut through = shared.partitions.max_local_timestamp();
@@ -87,11 +112,8 @@ impl HeartbeatSender {
             vectors: control.sent_vectors.compress(vectors),
             through: claims.through,
             busy,
-            ping: Ping {
-                boot_id: shared.identity.boot_id,
-                tick: shared.clock.tick().as_micros(),
-            },
-            echo: peer_ping,
+            ping,
+            echo,
             leads: is_new.then(|| claims.leads.clone()),
             incarnation: shared
                 .local_replica

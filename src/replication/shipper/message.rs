@@ -26,6 +26,8 @@ pub(crate) enum ShipperMessage {
     PeerAdvanced(Vec<PartitionVector>),
     /// Leadership has moved among the nodes of the peer's region.
     LeadersChanged,
+    /// The local routes or the peer's subscriptions have changed.
+    RoutesChanged,
     /// Sends the periodic heartbeat.
     Heartbeat,
     /// Sends an extra heartbeat because the closed timestamp has advanced.

@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::sync::mpsc;
 
-use crate::model::ids::PartitionId;
+use crate::model::hubs::routes::Announcement;
+use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::Term;
 use crate::model::replication::outbox::{Hold, Outbox};
@@ -52,6 +53,12 @@ pub(super) struct Shipper {
     peer: Arc<PeerRegion>,
     link: Arc<Link>,
     outbox: Outbox,
+    /// Whether the peer is reached through hubs, which then deliver the commits and heartbeats.
+    is_tunneled: bool,
+    /// The regions whose commits are shipped to the peer.
+    origins: Vec<RegionId>,
+    /// The routes to announce. `None` in a full mesh and in tunnels.
+    routes: Option<Announcement>,
     /// Encodes and compresses batches. Shared because large batches are compressed on another
     /// thread.
     packer: Arc<Mutex<Packer>>,
@@ -86,7 +93,12 @@ impl Shipper {
             replication.lanes.into(),
             replication.batch_changes,
         );
+        let local = shared.identity.region;
+        let is_tunneled = !shared.peers.routing.layout.are_neighbors(local, peer.region());
         Self {
+            is_tunneled,
+            origins: if is_tunneled { Vec::new() } else { vec![local] },
+            routes: None,
             myself,
             shared,
             peer,
@@ -111,6 +123,11 @@ impl Shipper {
             ShipperMessage::Disconnected => {
                 self.session = None;
                 self.publish_needs_resync();
+            }
+            ShipperMessage::LogGrown | ShipperMessage::ShipNow if self.is_tunneled => {}
+            ShipperMessage::RoutesChanged => {
+                self.follow_routes();
+                self.ship_when_due().await?;
             }
             ShipperMessage::LogGrown => {
                 self.check_local_leadership().await?;
@@ -147,7 +164,7 @@ impl Shipper {
             vectors,
         } = connected;
         let count = self.shared.identity.partitions.get();
-        let control = ControlStream::new(control);
+        let control = ControlStream::new(control, !self.shared.peers.routing.layout.is_mesh());
         self.session = Some(Session { control, lanes });
         self.check_for_lost_changes(&vectors);
         // Record the peer's version vectors before its first heartbeat, so that a node that just
@@ -166,9 +183,36 @@ impl Shipper {
         for partition in self.shared.identity.partitions.ids() {
             self.publish_watermark(partition);
         }
+        self.follow_routes();
         self.heartbeat();
         self.route().await?;
         self.pump().await
+    }
+
+    /// Announces the current routes to a neighbor. On a hub, also adopts the neighbor's
+    /// subscriptions.
+    fn follow_routes(&mut self) {
+        let (peers, local, peer) = (
+            &self.shared.peers,
+            self.shared.identity.region,
+            self.peer.region(),
+        );
+        if peers.routing.layout.is_mesh() || self.is_tunneled {
+            return;
+        }
+        let is_hub = peers.routing.layout.is_hub(local);
+        let routes = self
+            .routes
+            .insert(peers.routing.table.get().announcement(peer, is_hub));
+        if let Some(session) = &mut self.session {
+            session.control.announce(routes);
+        }
+        self.origins = vec![local];
+        if is_hub && let Some(announcement) = self.link.neighbor.announcement.get() {
+            let others = peers.iter().map(|other| other.region());
+            self.origins
+                .extend(others.filter(|other| *other != peer && announcement.subscriptions.contains(other)));
+        }
     }
 
     /// Detects changes that this region wrote and the peer still has, but that this node has lost.
@@ -240,10 +284,10 @@ impl Shipper {
     }
 
     async fn ship_when_due(&mut self) -> Result<(), BlockingTaskError> {
-        if self.session.is_none() {
+        if self.session.is_none() || self.is_tunneled {
             return Ok(());
         }
-        let unsent = batches::unsent_changes(&self.shared, &self.outbox);
+        let unsent = batches::unsent_changes(&self.shared, &self.outbox, &self.origins);
         // New changes wait for the scheduled turn unless they fill a batch.
         if unsent == 0 || (self.is_turn_scheduled && !self.pace.is_full(unsent)) {
             return Ok(());
@@ -388,7 +432,14 @@ impl Shipper {
         let (count, turn) = (self.shared.identity.partitions.get(), self.next_turn);
         let lanes = u16::try_from(session.lanes.len()).expect("the lane count fits in a u8");
         let partitions = batches::lane_partitions(lane, lanes, count, turn);
-        let collecting = batches::collect(&self.shared, &mut self.outbox, partitions, now, RETRY_DELAY);
+        let collecting = batches::collect(
+            &self.shared,
+            &mut self.outbox,
+            &self.origins,
+            partitions,
+            now,
+            RETRY_DELAY,
+        );
         let collected = collecting.await?;
         for (partition, error) in collected.failures {
             let error = error_chain(&error);
@@ -525,9 +576,16 @@ impl Shipper {
     }
 
     fn heartbeat(&mut self) {
-        if let Some(session) = &mut self.session {
-            self.heartbeats
-                .send(&self.shared, &self.link, &mut session.control);
+        let Some(Session { control, .. }) = &mut self.session else {
+            return;
+        };
+        if self.is_tunneled {
+            return control.send_echo(&self.shared, &self.link);
+        }
+        self.heartbeats.send(&self.shared, &self.link, control);
+        // The queue may have been full when the routes changed.
+        if let Some(routes) = &self.routes {
+            control.announce(routes);
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::model::hlc::WallTime;
 use crate::model::object::ChunkId;
 use crate::ports::chunks::ChunkError;
 use crate::ports::store::{Store, StoreError};
+use crate::storage::cipher::Cipher;
 use crate::wire::chunks::SegmentNumber;
 
 /// Reads every chunk in a data directory and calls `visit` with the chunk's ID, the time of its
@@ -22,10 +23,11 @@ use crate::wire::chunks::SegmentNumber;
 pub(in crate::storage) fn check_chunks(
     data: &Path,
     store: Arc<dyn Store>,
+    cipher: Option<Arc<Cipher>>,
     mut visit: impl FnMut(ChunkId, WallTime, Result<Option<Bytes>, ChunkError>) -> Result<(), StoreError>,
 ) -> Result<Vec<String>, StoreError> {
     let dir = data.join(CHUNKS_DIR);
-    let reader = Reader::new(&dir, recovery::open(&dir, store)?.index);
+    let reader = Reader::new(&dir, recovery::open(&dir, store, cipher)?.index);
     // Chunk count and total bytes per segment.
     let mut found: BTreeMap<SegmentNumber, (u64, u64)> = BTreeMap::new();
     let mut after = None;

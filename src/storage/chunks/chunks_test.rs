@@ -21,7 +21,7 @@ const SEGMENT_BYTES: u64 = 10_000;
 
 fn open(data: &Path, store: &MemoryStore) -> FileChunks {
     let clock = Arc::new(ManualClock::default());
-    FileChunks::open_with(data, Arc::new(store.clone()), clock, SEGMENT_BYTES).unwrap()
+    FileChunks::open_with(data, Arc::new(store.clone()), None, clock, SEGMENT_BYTES).unwrap()
 }
 
 fn locate(store: &dyn Store, id: &ChunkId) -> ChunkLocation {
@@ -36,7 +36,7 @@ fn segment_path(data: &Path, segment: SegmentNumber) -> PathBuf {
 /// Checks the chunk store and returns all corruption and accounting errors.
 fn findings(data: &Path, store: &MemoryStore) -> Vec<String> {
     let mut findings = Vec::new();
-    let miscounted = check_chunks(data, Arc::new(store.clone()), |_, _, read| {
+    let miscounted = check_chunks(data, Arc::new(store.clone()), None, |_, _, read| {
         findings.extend(read.err().map(|error| error.to_string()));
         Ok(())
     });
@@ -68,7 +68,7 @@ impl FileHarness {
             Arc::new(self.store.clone()),
             Arc::<ManualClock>::clone(&self.clock),
         );
-        let opened = FileChunks::open_with(self.data.path(), store, clock, SEGMENT_BYTES);
+        let opened = FileChunks::open_with(self.data.path(), store, None, clock, SEGMENT_BYTES);
         self.chunks = Some(Arc::new(opened.unwrap()));
     }
 }
@@ -184,7 +184,7 @@ async fn chunks_survive_crash_at_any_index_write() {
             let (data, inner) = (tempfile::tempdir().unwrap(), MemoryStore::new());
             let store = StoppingStore::after(writes, Arc::new(inner.clone()));
             let clock = Arc::new(ManualClock::default());
-            let chunks = FileChunks::open_with(data.path(), store, clock, SEGMENT_BYTES).unwrap();
+            let chunks = FileChunks::open_with(data.path(), store, None, clock, SEGMENT_BYTES).unwrap();
             let mut expected = BTreeMap::new();
             let result = run_workload(&chunks, &mut expected).await;
             drop(chunks);
@@ -330,7 +330,7 @@ async fn full_disk_rejects_puts_but_allows_removal_and_compaction() {
     let (store, _) = rocks_test_kit::open(data.path());
     let store = Arc::new(store);
     let (shared, clock) = (Arc::<RocksStore>::clone(&store), Arc::new(ManualClock::default()));
-    let chunks = FileChunks::open_with(data.path(), shared, clock, SEGMENT_BYTES).unwrap();
+    let chunks = FileChunks::open_with(data.path(), shared, None, clock, SEGMENT_BYTES).unwrap();
     let (mut retained, mut removed) = (Vec::new(), Vec::new());
     for number in 0..30 {
         let id = chunks.put(sample_bytes(number, 1000).into()).await.unwrap();
@@ -401,4 +401,52 @@ async fn canceled_read_leaves_the_queue() {
     assert!(read.now_or_never().is_none());
     let outcome = timeout(Duration::from_secs(10), receiver).await;
     assert!(outcome.expect("the read is still queued").is_err());
+}
+
+#[tokio::test]
+async fn old_segments_are_encrypted_and_modified_chunks_are_rejected() {
+    let (data, store) = (tempfile::tempdir().unwrap(), MemoryStore::new());
+    let content = |number: u8| Bytes::from([&b"classified".repeat(300)[..], &[number]].concat());
+    let open_encrypted = || {
+        let (cipher, clock) = (Arc::new(Cipher::new(&[1; 32])), Arc::new(ManualClock::default()));
+        FileChunks::open_with(
+            data.path(),
+            Arc::new(store.clone()),
+            Some(cipher),
+            clock,
+            SEGMENT_BYTES,
+        )
+        .unwrap()
+    };
+    let (mut chunks, mut ids) = (open(data.path(), &store), Vec::new());
+    for number in 0..10 {
+        if number == 6 {
+            chunks.close();
+            chunks = open_encrypted();
+        }
+        ids.push(chunks.put(content(number).into()).await.unwrap());
+    }
+    assert!(chunks.unencrypted_bytes() > 18_000);
+    chunks.encrypt_some().await.unwrap();
+    assert_eq!(chunks.unencrypted_bytes(), 0);
+    chunks.close();
+    let chunks = open_encrypted();
+    for file in std::fs::read_dir(data.path().join(CHUNKS_DIR)).unwrap() {
+        let bytes = std::fs::read(file.unwrap().path()).unwrap();
+        assert!(
+            bytes
+                .windows(10)
+                .all(|text| text != b"classified" && text != &ids[0].hash()[..10])
+        );
+    }
+    for (number, id) in (0..).zip(&ids) {
+        assert_eq!(chunks.get(*id).await.unwrap(), Some(content(number)));
+    }
+    let location = locate(&store, &ids[0]);
+    rocks_test_kit::flip(
+        &segment_path(data.path(), location.segment),
+        location.offset as usize + 500,
+    );
+    let error = chunks.get(ids[0]).await.unwrap_err();
+    assert!(error.to_string().contains("authentication failed"), "{error}");
 }

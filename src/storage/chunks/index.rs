@@ -17,6 +17,7 @@ use crate::model::chunk::ChunkOwner;
 use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
+use crate::storage::cipher::Cipher;
 use crate::wire::chunks::{
     ChunkLocation, RecordHeader, SegmentNumber, SegmentUsage, decode_owner_bytes, encode_owner_bytes,
 };
@@ -27,16 +28,23 @@ use crate::wire::keys::row::KeyRange;
 pub(super) struct Index {
     dir: PathBuf,
     store: Arc<dyn Store>,
+    /// Encrypts new segments.
+    pub(super) cipher: Option<Arc<Cipher>>,
     /// In-memory copy of the stored segment usage.
     segments: Mutex<BTreeMap<SegmentNumber, SegmentUsage>>,
 }
 
 impl Index {
     /// Loads the index for the segments in a directory.
-    pub(super) fn load(dir: &Path, store: Arc<dyn Store>) -> Result<Self, StoreError> {
+    pub(super) fn load(
+        dir: &Path,
+        store: Arc<dyn Store>,
+        cipher: Option<Arc<Cipher>>,
+    ) -> Result<Self, StoreError> {
         let index = Self {
             dir: dir.to_owned(),
             store,
+            cipher,
             segments: Mutex::default(),
         };
         index.reload()?;
@@ -62,6 +70,28 @@ impl Index {
     /// Returns the usage of every indexed segment.
     pub(super) fn segments(&self) -> BTreeMap<SegmentNumber, SegmentUsage> {
         self.segments.lock().clone()
+    }
+
+    /// Returns the cipher of a segment, or `None` if the segment is not encrypted. A segment that is
+    /// not in the index counts as new.
+    pub(super) fn cipher_of(&self, number: SegmentNumber) -> Option<&Cipher> {
+        let is_encrypted = |_: &&Cipher| {
+            self.segments
+                .lock()
+                .get(&number)
+                .is_none_or(|used| used.is_encrypted)
+        };
+        self.cipher.as_deref().filter(is_encrypted)
+    }
+
+    /// Returns the segments that were written before encryption was enabled, and their file sizes.
+    pub(super) fn awaiting_encryption(&self) -> Vec<(SegmentNumber, u64)> {
+        let mut segments = self.segments();
+        segments.retain(|_, used| self.cipher.is_some() && !used.is_encrypted);
+        segments
+            .iter()
+            .map(|(number, used)| (*number, used.end))
+            .collect()
     }
 
     /// Returns the segments to compact, which are those with less than half of their space in use.
@@ -175,7 +205,8 @@ impl IndexBatch<'_> {
         offset: u64,
         record: &RecordHeader,
     ) -> Result<(), StoreError> {
-        self.segment(segment).end = offset + record.record_bytes();
+        let usage = self.segment(segment);
+        usage.end = offset + record.record_bytes(usage.is_encrypted);
         let (before, put_at) = (self.location(&record.id)?, record.put_at);
         let location = match record.len {
             Some(len) => Some(ChunkLocation {
@@ -216,9 +247,13 @@ impl IndexBatch<'_> {
     /// Returns a segment's usage, including the updates in this batch.
     pub(super) fn segment(&mut self, number: SegmentNumber) -> &mut SegmentUsage {
         let index = self.index;
+        let new = SegmentUsage {
+            is_encrypted: index.cipher.is_some(),
+            ..SegmentUsage::default()
+        };
         self.segments
             .entry(number)
-            .or_insert_with(|| index.segments.lock().get(&number).copied().unwrap_or_default())
+            .or_insert_with(|| index.segments.lock().get(&number).copied().unwrap_or(new))
     }
 
     pub(super) fn write(self, durability: Durability) -> Result<(), StoreError> {

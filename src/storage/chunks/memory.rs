@@ -86,6 +86,17 @@ impl ChunkMemory {
         self.0.lock().chunks.keys().copied().collect()
     }
 
+    /// Returns the bytes of all stored chunks.
+    #[cfg(test)]
+    pub(crate) fn contents(&self) -> Vec<Bytes> {
+        self.0
+            .lock()
+            .chunks
+            .values()
+            .map(|stored| stored.bytes.clone())
+            .collect()
+    }
+
     /// Injects corruption into a chunk, if it exists.
     pub fn corrupt(&self, id: &ChunkId) {
         if let Some(stored) = self.0.lock().chunks.get_mut(id) {

@@ -44,6 +44,7 @@ use crate::model::object::ChunkId;
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, IsUsed};
 use crate::ports::clock::Clock;
 use crate::ports::store::{Store, StoreError};
+use crate::storage::cipher::Cipher;
 use crate::supervision::{ThreadExit, spawn_thread};
 use crate::wire::chunks::{ChunkLocation, SegmentNumber};
 
@@ -54,9 +55,9 @@ pub use memory::{ChunkMemory, MemoryChunks};
 /// Subdirectory of the data directory that holds the segments.
 const CHUNKS_DIR: &str = "chunks";
 
-/// Number of segments that an erasure rewrites per scan of the index. Bounds the memory for the
-/// locations of their chunks.
-const SHRED_SEGMENTS_MAX: usize = 16;
+/// Number of segments that an erasure or the encryption of old data rewrites per scan of the index.
+/// Bounds the memory for the locations of their chunks.
+const REWRITTEN_SEGMENTS_MAX: usize = 16;
 
 /// File-backed chunk store for one data directory. Flushes queued writes on drop.
 pub struct FileChunks {
@@ -72,24 +73,30 @@ pub struct FileChunks {
 
 impl FileChunks {
     /// Opens the chunk store in the data directory `data`, with its index in `store`. Blocks on
-    /// disk I/O.
+    /// disk I/O. With `cipher`, new segments are encrypted.
     ///
     /// # Errors
     /// Same as [`Store::get`] and [`Store::write`].
-    pub fn open(data: &Path, store: Arc<dyn Store>, clock: Arc<dyn Clock>) -> Result<Self, StoreError> {
-        Self::open_with(data, store, clock, limits::CHUNK_SEGMENT_BYTES)
+    pub fn open(
+        data: &Path,
+        store: Arc<dyn Store>,
+        cipher: Option<Arc<Cipher>>,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Self, StoreError> {
+        Self::open_with(data, store, cipher, clock, limits::CHUNK_SEGMENT_BYTES)
     }
 
     fn open_with(
         data: &Path,
         store: Arc<dyn Store>,
+        cipher: Option<Arc<Cipher>>,
         clock: Arc<dyn Clock>,
         segment_bytes: u64,
     ) -> Result<Self, StoreError> {
         let dir = data.join(CHUNKS_DIR);
         // Read the generation before the index, so that any later reopen is detected.
         let generation = store.generation();
-        let opened = recovery::open(&dir, store)?;
+        let opened = recovery::open(&dir, store, cipher)?;
         let reader = Arc::new(Reader::new(&dir, opened.index));
         let (queue, pins) = (Arc::new(Queue::new()), Arc::<ChunkPins>::default());
         let writer = Writer {
@@ -119,6 +126,29 @@ impl FileChunks {
     /// Returns the signal through which a supervisor watches the writer thread.
     pub fn thread_exit(&self) -> ThreadExit {
         self.exit.clone()
+    }
+
+    /// Returns the size of the segments that were written before encryption was enabled.
+    pub fn unencrypted_bytes(&self) -> u64 {
+        self.reader
+            .index
+            .awaiting_encryption()
+            .iter()
+            .map(|(_, bytes)| bytes)
+            .sum()
+    }
+
+    /// Rewrites some of the segments that were written before encryption was enabled. A segment
+    /// with a corrupt chunk remains until the chunk is repaired.
+    ///
+    /// # Errors
+    /// Returns [`ChunkError::Store`] if a read or write fails.
+    pub async fn encrypt_some(&self) -> Result<(), ChunkError> {
+        let mut segments = self.run(Writer::seal_unencrypted_segments).await?;
+        let corrupt = self.reader.corrupt_segments();
+        segments.sort_by_key(|number| corrupt.contains(number));
+        segments.truncate(REWRITTEN_SEGMENTS_MAX);
+        self.compact_segments(segments).await.map(drop)
     }
 
     /// Stops accepting writes and waits for the queue to drain.
@@ -327,7 +357,7 @@ impl ChunkStore for FileChunks {
 
     async fn shred(&self) -> Result<(), ChunkError> {
         let segments = self.run(Writer::seal_segments_with_garbage).await?;
-        for batch in segments.chunks(SHRED_SEGMENTS_MAX) {
+        for batch in segments.chunks(REWRITTEN_SEGMENTS_MAX) {
             self.compact_segments(batch.to_vec()).await?;
         }
         let mut paths = segments

@@ -82,7 +82,12 @@ impl Reader {
         let mut missing = None;
         while let Some(location) = self.index.location(id)? {
             match File::open(segment::path(&self.dir, location.segment)) {
-                Ok(file) => return self.read_at(&file, id, &location).map(Some),
+                Ok(file) => match self.read_at(&file, id, &location) {
+                    // Compaction has moved the chunk, and the index may no longer record whether
+                    // the old segment is encrypted.
+                    Err(_) if self.index.location(id)? != Some(location) => {}
+                    read => return read.map(Some),
+                },
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(segment::store_error(&self.dir, &error).into());
                 }
@@ -97,8 +102,11 @@ impl Reader {
     }
 
     fn read_at(&self, file: &File, id: &ChunkId, location: &ChunkLocation) -> Result<Bytes, ChunkError> {
-        let read = match segment::read_header(file, location.offset) {
-            Ok(Some(header)) if header.id == *id => segment::read_bytes(file, location.offset, &header),
+        let cipher = self.index.cipher_of(location.segment);
+        let read = match segment::read_header(file, location.offset, cipher) {
+            Ok(Some(header)) if header.id == *id => {
+                segment::read_bytes(file, location.offset, &header, cipher)
+            }
             Ok(_) => Ok(None),
             Err(error) => Err(error),
         };
@@ -107,6 +115,9 @@ impl Reader {
                 // An earlier read failure may have been transient.
                 self.corrupt.lock().remove(&(location.segment, location.offset));
                 Ok(bytes)
+            }
+            Ok(None) if cipher.is_some() => {
+                Err(self.record_corruption(id, location, "authentication failed"))
             }
             Ok(None) => Err(self.record_corruption(id, location, "checksum mismatch")),
             Err(error) => Err(self.record_corruption(id, location, &error.to_string())),

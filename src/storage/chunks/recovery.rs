@@ -10,6 +10,7 @@ use super::index::Index;
 use super::segment::{self, OpenSegment};
 use crate::model::limits;
 use crate::ports::store::{Durability, Store, StoreError};
+use crate::storage::cipher::Cipher;
 use crate::wire::chunks::{RecordHeader, SegmentHeader, SegmentNumber};
 
 /// A segment directory whose index is up to date.
@@ -21,8 +22,12 @@ pub(super) struct Opened {
     pub(super) segment: Option<OpenSegment>,
 }
 
-pub(super) fn open(dir: &Path, store: Arc<dyn Store>) -> Result<Opened, StoreError> {
-    let index = Index::load(dir, store)?;
+pub(super) fn open(
+    dir: &Path,
+    store: Arc<dyn Store>,
+    cipher: Option<Arc<Cipher>>,
+) -> Result<Opened, StoreError> {
+    let index = Index::load(dir, store, cipher)?;
     let failed = |error: io::Error| segment::store_error(dir, &error);
     let (known, files) = (index.segments(), segment::numbers(dir).map_err(failed)?);
     for missing in known.keys().filter(|number| !files.contains(*number)) {
@@ -63,15 +68,18 @@ fn replay_segment(
         return Ok(None);
     }
     let known = index.segments().get(&number).copied().unwrap_or_default();
-    let mut end = known.end.max(SegmentHeader::BYTES as u64);
+    let (mut end, cipher) = (
+        known.end.max(SegmentHeader::BYTES as u64),
+        index.cipher_of(number),
+    );
     loop {
         let (start, mut changes) = (end, index.batch());
         for _ in 0..limits::CHUNK_BATCH_MAX {
-            let Some(record) = read_valid_record(&file, end).map_err(failed)? else {
+            let Some(record) = read_valid_record(&file, end, cipher).map_err(failed)? else {
                 break;
             };
             changes.add(number, end, &record)?;
-            end += record.record_bytes();
+            end += record.record_bytes(cipher.is_some());
         }
         if end == start {
             break;
@@ -85,14 +93,18 @@ fn replay_segment(
             "truncating chunks that were partially written before a crash; they were never acknowledged"
         );
     }
+    // The first write after encryption was enabled starts a new segment.
+    if cipher.is_some() != index.cipher.is_some() {
+        return Ok(None);
+    }
     OpenSegment::open(dir, number, end).map(Some).map_err(failed)
 }
 
 /// Returns the header of the record at `offset` if the record is complete and valid.
-fn read_valid_record(file: &File, offset: u64) -> io::Result<Option<RecordHeader>> {
-    let Some(header) = segment::read_header(file, offset)? else {
+fn read_valid_record(file: &File, offset: u64, cipher: Option<&Cipher>) -> io::Result<Option<RecordHeader>> {
+    let Some(header) = segment::read_header(file, offset, cipher)? else {
         return Ok(None);
     };
-    let is_valid = header.len.is_none() || segment::read_bytes(file, offset, &header)?.is_some();
+    let is_valid = header.len.is_none() || segment::read_bytes(file, offset, &header, cipher)?.is_some();
     Ok(is_valid.then_some(header))
 }

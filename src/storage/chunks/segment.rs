@@ -12,10 +12,13 @@ use rustix::buffer::spare_capacity;
 use rustix::io::{pread, retry_on_intr};
 
 use crate::ports::store::StoreError;
-use crate::wire::chunks::{RecordHeader, SegmentHeader, SegmentNumber};
+use crate::storage::cipher::Cipher;
+use crate::wire::chunks::{RecordHeader, SEALED_OVERHEAD_BYTES, SegmentHeader, SegmentNumber};
 
 const EXTENSION: &str = "segment";
-/// Chunks up to this size are copied into a buffer and written together in one system call.
+/// Associated data of an encrypted record header. The data of a record is bound to the chunk ID.
+const HEADER_CONTEXT: &[u8] = b"chunk header";
+/// Small chunks are copied into a buffer of this size and written together in one system call.
 const COPIED_BYTES_MAX: usize = 64 * 1024;
 
 /// Converts a file system error into a store error.
@@ -104,19 +107,32 @@ impl OpenSegment {
     }
 
     /// Appends records and fsyncs the file. On error, none of the records count as written.
-    pub(super) fn append(&mut self, records: &[(RecordHeader, Bytes)]) -> io::Result<()> {
+    pub(super) fn append(
+        &mut self,
+        records: &[(RecordHeader, Bytes)],
+        cipher: Option<&Cipher>,
+    ) -> io::Result<()> {
         if self.is_torn {
             self.file.set_len(self.end)?;
         }
         self.is_torn = true;
         let (mut at, mut copied) = (self.end, Vec::new());
         for (header, bytes) in records {
-            copied.extend_from_slice(&header.encode());
-            if bytes.len() <= COPIED_BYTES_MAX {
+            if let Some(cipher) = cipher {
+                cipher.seal(HEADER_CONTEXT, &header.encode(), &mut copied);
+                if header.len.is_some() {
+                    cipher.seal(&header.id.to_bytes(), bytes, &mut copied);
+                }
+            } else {
+                copied.extend_from_slice(&header.encode());
+            }
+            // Encryption has already copied the data.
+            let bytes = if cipher.is_some() { &[][..] } else { &bytes[..] };
+            if copied.len() + bytes.len() <= COPIED_BYTES_MAX {
                 copied.extend_from_slice(bytes);
                 continue;
             }
-            for part in [&copied[..], &bytes[..]] {
+            for part in [&copied[..], bytes] {
                 self.file.write_all_at(part, at)?;
                 at += part.len() as u64;
             }
@@ -133,23 +149,47 @@ impl OpenSegment {
 /// Returns whether the file has a supported segment header with the given number.
 pub(super) fn has_header(file: &File, number: SegmentNumber) -> io::Result<bool> {
     let mut bytes = [0; SegmentHeader::BYTES];
-    let is_complete = try_read_exact(file, &mut bytes, 0)?;
-    Ok(is_complete && SegmentHeader::decode(bytes) == Ok(SegmentHeader(number)))
+    match file.read_exact_at(&mut bytes, 0) {
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),
+        read => read.map(|()| SegmentHeader::decode(bytes) == Ok(SegmentHeader(number))),
+    }
 }
 
-/// Reads the record header at `offset`. Returns `None` if it is missing or corrupt.
-pub(super) fn read_header(file: &File, offset: u64) -> io::Result<Option<RecordHeader>> {
-    let mut bytes = [0; RecordHeader::BYTES];
-    let is_complete = try_read_exact(file, &mut bytes, offset)?;
-    Ok(is_complete.then(|| RecordHeader::decode(&bytes).ok()).flatten())
+/// Reads the record header at `offset`. Returns `None` if it is missing or corrupt. `cipher` must be
+/// set if and only if the segment is encrypted.
+pub(super) fn read_header(
+    file: &File,
+    offset: u64,
+    cipher: Option<&Cipher>,
+) -> io::Result<Option<RecordHeader>> {
+    let bytes = read_decrypted(file, offset, RecordHeader::BYTES, cipher, HEADER_CONTEXT)?;
+    Ok(bytes.and_then(|bytes| RecordHeader::decode(bytes.first_chunk()?).ok()))
 }
 
 /// Reads the chunk data of the record at `offset`. Returns `None` if it is truncated or corrupt.
-pub(super) fn read_bytes(file: &File, offset: u64, header: &RecordHeader) -> io::Result<Option<Bytes>> {
-    let (len, start) = (
-        header.len.unwrap_or(0) as usize,
-        offset + RecordHeader::BYTES as u64,
-    );
+pub(super) fn read_bytes(
+    file: &File,
+    offset: u64,
+    header: &RecordHeader,
+    cipher: Option<&Cipher>,
+) -> io::Result<Option<Bytes>> {
+    let start = offset + RecordHeader { len: None, ..*header }.record_bytes(cipher.is_some());
+    let len = header.len.unwrap_or(0) as usize;
+    let bytes = read_decrypted(file, start, len, cipher, &header.id.to_bytes())?;
+    // Decryption has authenticated the data under its ID, so hashing it would add nothing.
+    let bytes = bytes.filter(|bytes| cipher.is_some() || header.id.matches(bytes));
+    Ok(bytes.map(Bytes::from))
+}
+
+/// Reads `len` bytes of plaintext. Returns `None` if the file ends first or authentication fails.
+fn read_decrypted(
+    file: &File,
+    start: u64,
+    len: usize,
+    cipher: Option<&Cipher>,
+    context: &[u8],
+) -> io::Result<Option<Vec<u8>>> {
+    let len = len + cipher.map_or(0, |_| SEALED_OVERHEAD_BYTES);
     // Avoid zeroing the buffer, which accounted for a tenth of the cost of a download.
     let mut bytes = Vec::with_capacity(len);
     while bytes.len() < len {
@@ -160,14 +200,8 @@ pub(super) fn read_bytes(file: &File, offset: u64, header: &RecordHeader) -> io:
     }
     // The `Vec` may have more capacity than requested.
     bytes.truncate(len);
-    Ok(header.id.matches(&bytes).then(|| Bytes::from(bytes)))
-}
-
-/// Fills `bytes` from `offset`. Returns `false` if the file ends first.
-fn try_read_exact(file: &File, bytes: &mut [u8], offset: u64) -> io::Result<bool> {
-    match file.read_exact_at(bytes, offset) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),
-        Err(error) => Err(error),
-    }
+    Ok(match cipher {
+        Some(cipher) => cipher.open(context, bytes),
+        None => Some(bytes),
+    })
 }

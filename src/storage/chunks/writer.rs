@@ -100,20 +100,20 @@ impl Writer {
         let now = self.clock.now();
         let segment = self.segment.as_mut().expect("a segment was opened above");
         let (mut changes, mut records) = (self.reader.index.batch(), Vec::new());
-        let mut end = segment.end();
+        let (mut end, cipher) = (segment.end(), self.reader.index.cipher.as_deref());
         for put in puts {
             let Some(header) = header_for(put, &changes, &self.reader, now)? else {
                 continue;
             };
             changes.add(segment.number, end, &header)?;
-            end += header.record_bytes();
+            end += header.record_bytes(cipher.is_some());
             let bytes = header.len.map_or_else(Bytes::new, |_| put.bytes.clone());
             records.push((header, bytes));
         }
         if records.is_empty() {
             return Ok(());
         }
-        let appended = segment.append(&records);
+        let appended = segment.append(&records, cipher);
         appended.map_err(|error| self.store_error(&error))?;
         changes.write(Durability::Deferred)
     }
@@ -171,6 +171,18 @@ impl Writer {
                 segments.push(number);
             }
         }
+        if segments.last() == Some(&self.newest) {
+            self.start_segment()?;
+        }
+        Ok(segments)
+    }
+
+    /// Returns the segments that are not encrypted yet, after sealing the newest segment if it
+    /// is one of them.
+    pub(super) fn seal_unencrypted_segments(&mut self) -> Result<Vec<SegmentNumber>, StoreError> {
+        self.recover()?;
+        let segments = self.reader.index.awaiting_encryption().into_iter();
+        let segments: Vec<_> = segments.map(|(number, _)| number).collect();
         if segments.last() == Some(&self.newest) {
             self.start_segment()?;
         }

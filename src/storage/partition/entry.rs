@@ -13,7 +13,7 @@ use crate::model::digest::{Digest, RowHasher};
 use crate::model::entry::{AgedOutcome, Entry, ResyncStep};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::idempotency::{Idempotency, IdempotencyRecord, Outcome, TransactionRejection, WriteResult};
-use crate::model::ids::{Namespace, ReplicaId};
+use crate::model::ids::{Incarnation, Namespace, ReplicaId};
 use crate::model::limits;
 use crate::model::lineage::Lineage;
 use crate::model::mutation::{self, Mutation};
@@ -153,6 +153,13 @@ impl<'a> EntryBuilder<'a> {
         Ok(self.log(commit)?)
     }
 
+    /// Raises [`PartitionState::lost_incarnation`].
+    pub fn record_loss(&mut self, incarnation: Option<Incarnation>) {
+        if incarnation > self.state.lost_incarnation {
+            (self.state.lost_incarnation, self.entry.lost_incarnation) = (incarnation, incarnation);
+        }
+    }
+
     /// Applies a commit that is already in the log.
     pub(super) fn replay(&mut self, commit: &EncodedCommit) -> Result<(), EntryError> {
         self.state.advance(&commit.commit, commit.bytes.len() as u64)?;
@@ -244,7 +251,10 @@ impl<'a> EntryBuilder<'a> {
         now: WallTime,
     ) -> Result<Result<WriteResult, TransactionRejection>, EntryError> {
         let idempotency = transaction.idempotency.as_ref();
-        if let Some(Idempotency { scope, fingerprint }) = idempotency {
+        if let Some(Idempotency {
+            scope, fingerprint, ..
+        }) = idempotency
+        {
             if let Some(first) = self.outcomes.get(scope)? {
                 let (outcome, is_repeat) = (first.outcome, true);
                 return Ok(match first.fingerprint == *fingerprint {
@@ -271,7 +281,17 @@ impl<'a> EntryBuilder<'a> {
             Ok(outcome) => outcome,
             Err(exhausted) => return Ok(Err(exhausted.into())),
         };
-        if let Some(Idempotency { scope, fingerprint }) = idempotency {
+        let is_temporary = match &outcome {
+            Err(BatchRejection {
+                rejection: WriteRejection::Bounded(rejection),
+                ..
+            }) => rejection.is_temporary(),
+            _ => false,
+        };
+        if let Some(Idempotency {
+            scope, fingerprint, ..
+        }) = idempotency.filter(|_| !is_temporary)
+        {
             let record = IdempotencyRecord {
                 fingerprint: *fingerprint,
                 at: now,
@@ -288,6 +308,14 @@ impl<'a> EntryBuilder<'a> {
         preparation: &mut Preparation,
         transaction: &Transaction,
     ) -> Result<Result<Outcome, QuotaExceeded>, EntryError> {
+        if let Some(region) = transaction
+            .idempotency
+            .as_ref()
+            .and_then(|keyed| keyed.pin_to.as_deref())
+        {
+            let (position, rejection) = (0, WriteRejection::Pinned(*region));
+            return Ok(Ok(Err(BatchRejection { position, rejection })));
+        }
         if !mutation::is_on(Mutation::SplitBatch) {
             return self.execute_within_quotas(preparation, transaction);
         }
@@ -362,6 +390,7 @@ impl<'a> EntryBuilder<'a> {
         self.purge_outcomes(entry.aged)?;
         self.adopt(entry.repairs)?;
         self.entry.resync_step = entry.resync_step;
+        self.record_loss(entry.lost_incarnation);
         Ok(())
     }
 
@@ -542,7 +571,8 @@ impl<'a> EntryBuilder<'a> {
             self.writes.put(Family::ConflictLog, &key.encode(), &entry);
         }
         self.entry.decided = self.outcomes.write_into(&mut self.writes);
-        let has_changed = !self.writes.is_empty() || self.has_replayed;
+        let has_changed =
+            !self.writes.is_empty() || self.has_replayed || self.entry.lost_incarnation.is_some();
         if has_changed && !mutation::is_on(Mutation::ForgetVector) {
             put_state(&mut self.writes, &self.state, &self.stored_lineage);
         }

@@ -203,6 +203,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
             operation,
             expires_at: None,
             notifications: Vec::new(),
+            lock_time: crate::model::hlc::WallTime::default(),
         };
         if write.has_entity_tag() {
             write.precondition = condition;
@@ -218,6 +219,7 @@ fn any_transactions() -> impl Strategy<Value = Vec<Transaction>> {
             key: IdempotencyKey::new(&format!("i{key}")).unwrap(),
         },
         fingerprint: Fingerprint([fingerprint; 32]),
+        pin_to: None,
     });
     let transaction = (
         proptest::collection::vec(any_write(), 1..4),

@@ -217,6 +217,14 @@ fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> 
         state.join(&source);
     }
     let target = state.vector.clone();
+    let recovered = source
+        .vector
+        .iter()
+        .filter(|dot| dot.replica.region == join.region && !target.covers(dot));
+    state.lost_incarnation = recovered
+        .map(|dot| dot.replica.incarnation)
+        .max()
+        .max(state.lost_incarnation);
     let vectors = JoinedVectors {
         target: &target,
         source: &source.vector,

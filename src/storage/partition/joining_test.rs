@@ -56,6 +56,7 @@ fn join(source: &Arc<dyn Store>, target: &Arc<dyn Store>) -> Result<(), Snapshot
     let join = StoredJoin {
         at: NOW,
         applied: None,
+        region: "eu".parse().unwrap(),
     };
     join_rows(target.as_ref(), PARTITION, &join)
 }

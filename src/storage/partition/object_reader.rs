@@ -1,7 +1,10 @@
 //! Reads an object version together with its current tags and ACL.
 
+use std::sync::Arc;
+
 use crate::model::ids::SubKey;
-use crate::model::object::{ACL, ObjectValue, acl_sub_key, tags_sub_key};
+use crate::model::lock::Lock;
+use crate::model::object::{ACL, ObjectValue, acl_sub_key, is_same_version, tags_sub_key};
 use crate::model::record::{RecordId, Version};
 use crate::model::results::ObjectView;
 use crate::model::rows::{Row, Summary};
@@ -47,13 +50,19 @@ impl<'a> ObjectReader<'a> {
                     _ => return Ok(None),
                 },
             };
-            if let Some(Row::Object(row)) = self.row(id.clone())?
+            let stored = self.row(id.clone())?;
+            if let Some(Row::Object(row)) = &stored
                 && let Some(visible) = row.visible()
-                && let Some(version) = visible.value.version().cloned()
+                && let Some(mut version) = visible.value.version().cloned()
             {
+                // Concurrent lock changes leave several values.
+                let lock = Lock::of_row(stored.as_ref());
+                if lock != version.lock() {
+                    version = Arc::new(version.with_lock(lock));
+                }
                 let written = visible.version();
-                let tags = self.updated_attributes(tags_sub_key(&id), written)?;
-                let acl = self.updated_attributes(acl_sub_key(&id), written)?;
+                let tags = self.updated_attributes(tags_sub_key(&id), &id, written)?;
+                let acl = self.updated_attributes(acl_sub_key(&id), &id, written)?;
                 let mut attributes = acl.as_ref().unwrap_or(&version.headers).iter();
                 let acl = attributes
                     .find(|(name, _)| name == ACL)
@@ -102,6 +111,7 @@ impl<'a> ObjectReader<'a> {
     fn updated_attributes(
         &self,
         part: Option<SubKey>,
+        id: &SubKey,
         written: Version,
     ) -> Result<Option<Vec<(String, String)>>, ReadError> {
         let Some(Row::Object(row)) = part.map(|part| self.row(part)).transpose()?.flatten() else {
@@ -111,7 +121,7 @@ impl<'a> ObjectReader<'a> {
         // may belong to a version that has been replaced.
         let mut newest_first = row.versions().iter().rev();
         Ok(newest_first.find_map(|version| match &version.value {
-            ObjectValue::Tags(tags) if tags.version == written => Some(tags.tags.clone()),
+            ObjectValue::Tags(tags) if is_same_version(id, tags.version, written) => Some(tags.tags.clone()),
             _ => None,
         }))
     }

@@ -129,10 +129,12 @@ fn add(key: &str, amount: i64, fingerprint: u8) -> Transaction {
             operation: Operation::AddCounter { amount },
             expires_at: None,
             notifications: Vec::new(),
+            lock_time: crate::model::hlc::WallTime::default(),
         }],
         idempotency: Some(Idempotency {
             scope: scope(key),
             fingerprint: Fingerprint([fingerprint; 32]),
+            pin_to: None,
         }),
     }
 }

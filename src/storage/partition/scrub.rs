@@ -103,7 +103,12 @@ pub fn counters_in(rows: &EncodedRows) -> BTreeMap<LeafId, Bytes> {
     let hasher = RowHasher::default();
     let is_counter = |key: &&Bytes| {
         let key = RowKey::decode(key);
-        key.is_ok_and(|key| key.row.record.record_type == RecordType::Counter)
+        key.is_ok_and(|key| {
+            matches!(
+                key.row.record.record_type,
+                RecordType::Counter | RecordType::BoundedCounter
+            )
+        })
     };
     let counters = rows.keys().filter(is_counter);
     counters.map(|key| (hasher.leaf(key), key.clone())).collect()

@@ -6,7 +6,7 @@ use super::*;
 use crate::model::digest::DigestUpdate;
 use crate::model::hlc::WallTime;
 use crate::model::ids::Key;
-use crate::model::placement::hashed_part;
+use crate::model::partitioning::hashed_part;
 use crate::model::repair::{Repair, RowSelection, known_rows, repair};
 use crate::model::request::Operation;
 use crate::model::rows::Row;

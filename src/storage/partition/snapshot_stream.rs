@@ -9,7 +9,7 @@
 use crate::model::digest::{Digest, DigestSum, RowHasher};
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::partition::PartitionState;
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::record::RecordId;
 use crate::ports::store::Family;
 use crate::wire::codec::DecodeError;

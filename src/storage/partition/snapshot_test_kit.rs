@@ -18,7 +18,7 @@ use crate::model::ids::{
 };
 use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_version, upload_part};
 use crate::model::partition::PartitionState;
-use crate::model::placement::partition_of;
+use crate::model::partitioning::partition_of;
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 use crate::model::replication::retention::LogTruncation;
 use crate::model::request::{Operation, Precondition, Transaction, WriteRequest};
@@ -266,6 +266,7 @@ fn transaction(partition: PartitionId, write: &Write) -> Transaction {
             key: IdempotencyKey::new(&format!("i{key}")).unwrap(),
         },
         fingerprint: Fingerprint([key; 32]),
+        pin_to: None,
     });
     Transaction {
         bucket: None,
@@ -277,6 +278,7 @@ fn transaction(partition: PartitionId, write: &Write) -> Transaction {
             operation: write.operation.clone(),
             expires_at: None,
             notifications: Vec::new(),
+            lock_time: WallTime::default(),
         }],
         idempotency,
     }

@@ -7,7 +7,7 @@ use crate::wire::codec::DecodeError;
 use crate::wire::keys::KeyReader;
 use crate::wire::keys::row::KeyRange;
 
-const CHUNK_TAG: u8 = 0x01;
+pub(super) const CHUNK_TAG: u8 = 0x01;
 const SEGMENT_TAG: u8 = 0x02;
 const OWNER_TAG: u8 = 0x03;
 

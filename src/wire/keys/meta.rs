@@ -2,7 +2,7 @@
 //! renumbered. 0x01 is the data directory identity, which `storage` reads before anything else.
 
 use crate::model::access::AccessKeyId;
-use crate::model::ids::{PartitionId, RegionId};
+use crate::model::ids::{Incarnation, PartitionId, RegionId};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::KeyReader;
 
@@ -50,6 +50,23 @@ const REGION_LIST_TAG: u8 = 0x0c;
 #[must_use]
 pub fn region_list() -> [u8; 1] {
     [REGION_LIST_TAG]
+}
+
+const DECLARED_LOSS_TAG: u8 = 0x16;
+
+/// Returns the key of the latest incarnation that an operator has declared to have lost data.
+#[must_use]
+pub fn declared_loss() -> [u8; 1] {
+    [DECLARED_LOSS_TAG]
+}
+
+/// Decodes the value of [`declared_loss`].
+///
+/// # Errors
+/// [`DecodeError`] if the value is not a 32-bit big-endian integer.
+pub fn decode_declared_loss(bytes: &[u8]) -> Result<Incarnation, DecodeError> {
+    let error = |_| KeyReader::new("a declared loss", bytes).error("it does not have four bytes");
+    Ok(Incarnation(u32::from_be_bytes(bytes.try_into().map_err(error)?)))
 }
 
 const EXPELLED_TAG: u8 = 0x08;

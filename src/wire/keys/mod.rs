@@ -1,6 +1,7 @@
 //! Typed storage keys, one module per key family. All key encoding and decoding happens here.
 
 pub mod chunks;
+pub mod confidential;
 pub mod conflict_log;
 pub mod digest;
 pub mod idempotency;

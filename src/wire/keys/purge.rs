@@ -51,17 +51,21 @@ pub fn encode(partition: PartitionId, trigger: PurgeTrigger, row_key: &[u8]) -> 
 /// # Errors
 /// [`DecodeError`] if the key is malformed.
 pub fn decode_row_key(bytes: &[u8]) -> Result<RowKey, DecodeError> {
-    let mut reader = KeyReader::new(SUBJECT, bytes);
-    let (tag, _partition) = (reader.u8()?, reader.u16()?);
-    let trigger_bytes = match tag {
+    let malformed = || DecodeError::new(SUBJECT, "its tag is unknown or it is too short");
+    RowKey::decode(row_key(bytes).ok_or_else(malformed)?)
+}
+
+/// Returns the encoded row key at the end of the key of an entry, or `None` for any other key.
+pub(super) fn row_key(bytes: &[u8]) -> Option<&[u8]> {
+    let region_bytes = || Some(1 + usize::from(*bytes.get(3)?));
+    let trigger_bytes = match *bytes.first()? {
         DROP_TAG => 0,
         EXPIRATION_TAG => 8,
-        FOLD_TAG => usize::from(reader.u8()?),
-        TOMBSTONE_TAG => usize::from(reader.u8()?) + 12,
-        _ => return Err(reader.error("unexpected tag")),
+        FOLD_TAG => region_bytes()?,
+        TOMBSTONE_TAG => region_bytes()? + 12,
+        _ => return None,
     };
-    reader.bytes(trigger_bytes)?;
-    RowKey::decode(reader.rest)
+    bytes.get(3 + trigger_bytes..)
 }
 
 /// Encodes the value of an entry, which is the approximate stored size of the row.

@@ -23,7 +23,7 @@ use crate::wire::keys::{KeyReader, end_of_prefix, push_namespace};
 const SUBJECT: &str = "a search index entry";
 const STATE_TAG: u8 = 1;
 const DOCUMENT_TAG: u8 = 2;
-const POSTING_TAG: u8 = 3;
+pub(super) const POSTING_TAG: u8 = 3;
 const DOCUMENT_FORMAT: u8 = 1;
 
 /// The only term of an object whose postings would exceed their size limit. Such an object is a

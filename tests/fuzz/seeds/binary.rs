@@ -119,6 +119,7 @@ pub(super) fn stored() -> Vec<Seed> {
         ("counter-row", vec![samples::counter_row()]),
         ("member-row", vec![samples::member_row()]),
         ("field-row", vec![samples::field_row()]),
+        ("bounded-row", vec![samples::bounded_row()]),
         ("flag-row", vec![samples::flag_row()]),
         ("object-row", vec![samples::object_row(), samples::tags_row()]),
         ("upload-row", vec![samples::upload_row()]),
@@ -159,6 +160,7 @@ pub(super) fn stored() -> Vec<Seed> {
         timestamps: [("us-east".parse().unwrap(), Hlc(0x6b01_7016_d902_aba0))].into(),
         log_bytes: 70_000,
         losing_versions_written: 3,
+        lost_incarnation: None,
         lineage: Lineage::default(),
         tombstones: atoll::model::rows::TombstoneTally { count: 1, bytes: 70 },
         unlogged: Unlogged::default(),
@@ -196,6 +198,7 @@ pub(super) fn stored() -> Vec<Seed> {
             through: Hlc::ZERO,
         }),
         aged: vec![(WallTime::from_micros(1), scope("aged"))],
+        lost_incarnation: None,
         resync_step: Some(ResyncStep::Stage {
             number: 1,
             chunk: Bytes::from_static(b"chunk"),
@@ -254,7 +257,7 @@ pub(super) fn stored() -> Vec<Seed> {
         [access_key_record(false), access_key_record(true)],
     ));
     let identity = Identity {
-        format_version: 7,
+        format_version: 9,
         cluster: "demo".parse().unwrap(),
         region: "us-east".parse().unwrap(),
         node: "us-east-1".parse().unwrap(),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use atoll::model::consensus::{BootstrapResponse, BootstrapState, GroupId, SplitLevel};
 use atoll::model::hlc::{Hlc, WallTime};
+use atoll::model::hubs::routes::{Announcement, PeerNode};
 use atoll::model::ids::{Incarnation, PartitionCount, PartitionId};
 use atoll::model::raft::Term;
 use atoll::model::replication::leadership::LeadershipClaim;
@@ -159,9 +160,39 @@ fn cross_region_messages() -> Vec<Message> {
     ]
 }
 
+/// Returns the messages of clusters with hubs.
+fn hub_messages() -> Vec<Message> {
+    let node = PeerNode {
+        region: "eu".parse().unwrap(),
+        node: "eu-1".parse().unwrap(),
+    };
+    let ping = Ping { boot_id: 7, tick: 9 };
+    vec![
+        Message::Routes(Announcement {
+            routes: [(node, vec![node])].into(),
+            subscriptions: [node.region].into(),
+        }),
+        Message::OpenTunnel(vec![node; 3]),
+        Message::Proxy(Bytes::from_static(b"sealed")),
+        Message::TunnelOpened {
+            round_trip_micros: 80_000,
+            certificate_expires: Some(1_790_000_000),
+        },
+        Message::Echo {
+            ping,
+            echo: Some(ping),
+        },
+        Message::Placement(atoll::model::placement::PlacementId {
+            name: "eu".parse().expect("the name is valid"),
+            created: atoll::model::region_list::Epoch(2),
+        }),
+        Message::PlacementReady(true),
+    ]
+}
+
 /// Returns seeds for the message and batch targets.
 pub(super) fn messages() -> Vec<Seed> {
-    let all = [intra_region_messages(), cross_region_messages()].concat();
+    let all = [intra_region_messages(), cross_region_messages(), hub_messages()].concat();
     let mut seeds = valid("message", all.iter().map(|message| message.encode().to_vec()));
     let Batch::Zstd { plain_bytes, bytes } = Packer::new(1).pack(commits()) else {
         panic!("expected a compressed batch")

@@ -30,6 +30,7 @@ use atoll::model::results::{
     PartitionDigest, QueryResult, UploadPartView, UploadView,
 };
 use atoll::model::rows::ObjectSummary;
+use atoll::model::rows::bounded::BoundedOperation;
 use atoll::model::search::{Attribute, Comparison, Condition, Search, SearchPage};
 use atoll::model::session::{Consistency, SessionToken};
 use atoll::model::trace::{SpanId, TraceContext, TraceId};
@@ -50,6 +51,7 @@ fn write(operation: Operation, precondition: Precondition) -> WriteRequest {
         operation,
         expires_at: None,
         notifications: Vec::new(),
+        lock_time: atoll::model::hlc::WallTime::default(),
     }
 }
 
@@ -84,6 +86,7 @@ fn writes() -> Vec<WriteRequest> {
         write(map, Precondition::None),
         write(Operation::PutFlag { enabled: true }, Precondition::None),
         write(Operation::DeleteFlag, Precondition::None),
+        write(Operation::Bounded(BoundedOperation::Add(-2)), Precondition::None),
         write(
             Operation::PutObject {
                 version: samples::object(samples::chunks()),
@@ -400,6 +403,7 @@ pub(super) fn all() -> Vec<Seed> {
                 key: IdempotencyKey::new("6f9619ff-8b86").unwrap(),
             },
             fingerprint: Fingerprint::from_parts(&[b"PUT"]),
+            pin_to: Some(Box::new("eu".parse().unwrap())),
         }),
     };
     let written = each.chain([batch]).map(Action::Write);
@@ -431,6 +435,10 @@ pub(super) fn all() -> Vec<Seed> {
         PeerRequest::Status,
         PeerRequest::Digest,
         PeerRequest::LogEnds,
+        PeerRequest::ExecuteIn(
+            "eu".parse().unwrap(),
+            Box::new(minimal_request(Action::Read(Query::Summaries(None)))),
+        ),
         PeerRequest::Log(
             PartitionId(3),
             Box::new(LogRequest::Read(Default::default(), LogFilter::Commits)),

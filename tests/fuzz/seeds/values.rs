@@ -11,6 +11,7 @@ use atoll::model::object::{
     upload_part,
 };
 use atoll::model::record::{RecordId, RecordType, RowId, Version};
+use atoll::model::rows::bounded::BoundedDelta;
 use atoll::model::rows::counter::CounterExpiration;
 use atoll::model::rows::{self, Collection, Row};
 use atoll::model::vector::{Dot, VersionVector};
@@ -134,6 +135,7 @@ pub(crate) fn deltas() -> Vec<Delta> {
         },
     ];
     deltas.extend(expiring_deltas());
+    deltas.extend(bounded_deltas());
     deltas
 }
 
@@ -220,6 +222,7 @@ pub(crate) fn object(bytes: ObjectBytes) -> Arc<ObjectVersion> {
         part_sizes: vec![5, 70_000],
         tags: pairs("tag"),
         bytes,
+        ..ObjectVersion::default()
     })
 }
 
@@ -303,6 +306,29 @@ pub(crate) fn field_row() -> Row {
         value: Bytes::from_static(value),
     };
     row(&[put(b"{\"n\": 1.10}"), put(b"null")])
+}
+
+fn bounded_deltas() -> [Delta; 3] {
+    let (replica, seq) = (replica("r1", 1), 1);
+    let ledger = Dot { replica, seq };
+    let update = BoundedDelta::Update {
+        ledger,
+        account: None,
+        balances: [(replica, -3)].into(),
+        absorbed: vec![ledger],
+        added: -3,
+    };
+    [
+        BoundedDelta::Create { rights: 9, floor: -1 },
+        update,
+        BoundedDelta::Remove(vec![ledger]),
+    ]
+    .map(|delta| Delta::Bounded(Box::new(delta)))
+}
+
+/// A newly created bounded counter.
+pub(crate) fn bounded_row() -> Row {
+    row(&bounded_deltas()[..1])
 }
 
 /// A flag that was concurrently enabled and disabled.

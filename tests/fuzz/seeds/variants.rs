@@ -148,6 +148,7 @@ fn stored() -> Vec<Seed> {
         Ok(vec![parts]),
         rejection(1, WriteRejection::PreconditionFailed { current }),
         rejection(2, WriteRejection::TooManySiblings { count: 64 }),
+        rejection(0, WriteRejection::Pinned("eu".parse().unwrap())),
     ];
     let outcomes = outcomes.map(|outcome| IdempotencyRecord {
         fingerprint: Fingerprint::from_parts(&[b"PUT"]),

@@ -92,6 +92,7 @@ pub(crate) const ALL: &[Target] = &[
     target("counter-row", stored::counter_row, CODEC),
     target("member-row", stored::member_row, CODEC),
     target("field-row", stored::field_row, CODEC),
+    target("bounded-row", stored::bounded_row, CODEC),
     target("flag-row", stored::flag_row, CODEC),
     target("object-row", stored::object_row, CODEC),
     target("upload-row", stored::upload_row, CODEC),

@@ -155,6 +155,18 @@ pub(super) fn field_row(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
+/// Round-trips a bounded counter row and computes its entity tag and rights.
+pub(super) fn bounded_row(input: &[u8]) -> Verdict {
+    let Some(Row::Bounded(row)) = row(RecordType::BoundedCounter, input) else {
+        return Verdict::Rejected;
+    };
+    if let Some(ledger) = row.ledger() {
+        let _ = (row.entity_tag(), ledger.rights());
+        assert!(ledger.owners().all(|owner| ledger.usable(owner) >= 0));
+    }
+    Verdict::Accepted
+}
+
 /// Round-trips a flag row and computes its value and entity tag.
 pub(super) fn flag_row(input: &[u8]) -> Verdict {
     let Some(Row::Flag(row)) = row(RecordType::Flag, input) else {

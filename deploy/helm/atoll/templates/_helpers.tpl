@@ -49,6 +49,18 @@ id = {{ $region.id | quote }}
 {{- with $region.replicationFactor }}
 replication_factor = {{ . }}
 {{- end }}
+{{- with $region.role }}
+role = {{ . | quote }}
+{{- end }}
+{{- with $region.primary }}
+primary = {{ . | quote }}
+{{- end }}
+{{- with $region.takeoverAfterMs }}
+takeover_after_ms = {{ int . }}
+{{- end }}
+{{- with $region.hubs }}
+hubs = {{ toJson . }}
+{{- end }}
 {{- range $number := untilStep 1 (int (add $region.nodes 1)) 1 }}
 {{- $node := printf "%s-%d" $region.id $number }}
 {{- $host := $region.host | default (printf "{node}.%s-nodes.%s.svc" $region.id $.Release.Namespace) | replace "{node}" $node }}

@@ -3,6 +3,7 @@
 import { PAGE_SIZE, get, path, post, put, remove, state } from "./api.js";
 import { bytes, number, prettyJson, time } from "./format.js";
 import { nodePicker } from "./jobs.js";
+import { kmsKeys } from "./kms.js";
 import {
   actions,
   badge,
@@ -43,7 +44,11 @@ export function accessPage(params) {
         h("code", "atoll key init"),
         " and install auth.key on every node.",
       ]),
-    tabs(params, {}, { keys, tenants: !tenant && tenants, quotas, audit_log: auditLog }),
+    tabs(
+      params,
+      {},
+      { keys, tenants: !tenant && tenants, quotas, encryption_keys: kmsKeys, audit_log: auditLog },
+    ),
   ];
 }
 

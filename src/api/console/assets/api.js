@@ -6,6 +6,10 @@ export const state = { session: null, topology: null, hasAccessKeys: false };
 export const canWrite = () => state.session.role !== "reader";
 export const isAdmin = () => state.session.role === "admin";
 export const regionNames = () => state.topology.regions.map(({ region }) => region);
+export const placementNames = () => state.topology.placements.map(({ name }) => name);
+/** Returns the regions that serve a placement, or all regions for global data. */
+export const regionsOf = (placement) =>
+  state.topology.placements.find(({ name }) => name === placement)?.regions ?? regionNames();
 
 /** Makes a read return the data of the responding region, whatever the namespace's default is. */
 export const LOCAL = { "Atoll-Consistency": "local_quorum" };
@@ -63,7 +67,7 @@ export const withRenewal = (attempt) =>
 /** Sends a request below `/v1`. `target` is the `REGION` or `REGION/NODE` that executes it. */
 export const request = (method, url, options) => withRenewal(() => send(method, url, options));
 
-async function send(method, url, { query, json, body, headers, target, signal } = {}) {
+async function send(method, url, { query, json, body, headers, target, placement, signal } = {}) {
   const response = await fetch(withQuery(`/v1/${url}`, query), {
     method,
     body: json ? JSON.stringify(json) : body,
@@ -71,11 +75,18 @@ async function send(method, url, { query, json, body, headers, target, signal } 
       "Atoll-Csrf": "1",
       ...(method !== "GET" && { "Content-Type": "application/json" }),
       ...(target && { "Atoll-Target": target }),
+      ...(placement && { "Atoll-Placement": placement }),
       ...headers,
     }),
+    redirect: "manual",
     cache: "no-store",
     signal: signal ?? AbortSignal.timeout(TIMEOUT_MS),
   }).catch(() => Promise.reject(requestError(0)));
+  if (response.type === "opaqueredirect")
+    throw requestError(
+      307,
+      `This data's placement forbids transit through ${state.topology.region}. Use the console of a region in the placement.`,
+    );
   if (response.status < 400) return response;
   if (response.status === 412)
     throw requestError(

@@ -7,6 +7,7 @@ import { conflictsPage } from "./conflicts.js";
 import { words } from "./format.js";
 import { jobsPage } from "./jobs.js";
 import { overviewPage } from "./overview.js";
+import { placementsPage } from "./placements.js";
 import { recordsPage } from "./records.js";
 import { regionsPage } from "./regions.js";
 import {
@@ -37,6 +38,7 @@ function pages() {
   const managesTenant = isAdmin() && !has_policy && !namespaces;
   return {
     ...(is_cluster_admin && { overview: overviewPage, regions: regionsPage }),
+    ...(is_cluster_admin && { placements: placementsPage }),
     buckets: bucketsPage,
     records: recordsPage,
     ...(managesTenant && { conflicts: conflictsPage, access: accessPage }),

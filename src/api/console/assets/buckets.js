@@ -2,7 +2,9 @@
 
 import { PAGE_SIZE, canWrite, get, isAdmin, nullIfMissing, path, put } from "./api.js";
 import { bytes, count, number, time } from "./format.js";
+import { bucketLock, lockConfiguration } from "./lock.js";
 import { breadcrumbs, objectPage, versionsTable } from "./object.js";
+import { placementColumn, placementField } from "./placements.js";
 import { all, decodedKey, getXml, s3, sendXml, text, xml } from "./s3.js";
 import {
   actions,
@@ -80,11 +82,12 @@ async function bucketList() {
     buckets,
     {
       Name: ({ bucket }) => link([icon("buckets"), bucket], "buckets", { bucket }),
+      Placement: placementColumn(),
       Keys: (row) => number(row.used_records),
       Size: (row) => bytes(row.used_bytes),
       Created: (row) => time(row.created),
     },
-    empty("No buckets yet", "A bucket holds files, and replicates them to every region."),
+    empty("No buckets yet", "A bucket holds files, and replicates them between regions."),
   );
 }
 
@@ -95,13 +98,14 @@ function createBucket() {
   });
   dialog(
     "Create bucket",
-    nameField,
-    async ({ bucket }) => {
+    [nameField, placementField()],
+    async ({ bucket, placement }) => {
       // CreateBucket also succeeds if the caller already owns the bucket. Listing may be denied.
       const existing = await getXml({}, { prefix: bucket }).catch(() => null);
       if (all(existing, "Bucket").some((entry) => text(entry, "Name") === bucket))
         throw new Error(`The bucket ${bucket} already exists. Choose another name.`);
-      await s3("PUT", { bucket });
+      const location = xml("CreateBucketConfiguration", xml("LocationConstraint", placement));
+      await (placement ? sendXml("PUT", { bucket }, {}, location) : s3("PUT", { bucket }));
       go("buckets", { bucket });
     },
     { label: "Create" },
@@ -329,6 +333,48 @@ function lifecycle({ bucket }) {
   return card("Lifecycle rules", add, live(rules));
 }
 
+const setLogging = (bucket, enabled) =>
+  sendXml("PUT", { bucket }, { logging: true }, xml("BucketLoggingStatus", enabled));
+
+/** Adds a statement that accepts the access logs of `source` to the policy of `target`. */
+async function grantLogDelivery(source, target, prefix) {
+  const [resource, query] = [{ bucket: target }, { policy: true }];
+  const stored = (await s3("GET", resource, { query }).catch(nullIfMissing))?.responseText;
+  const policy = stored ? JSON.parse(stored) : { Version: "2012-10-17", Statement: [] };
+  const grant = {
+    Effect: "Allow",
+    Principal: { Service: "logging.s3.amazonaws.com" },
+    Action: "s3:PutObject",
+    Resource: `arn:aws:s3:::${target}/${prefix}*`,
+    Condition: { ArnLike: { "aws:SourceArn": `arn:aws:s3:::${source}` } },
+  };
+  const isOther = (statement) => JSON.stringify(statement) !== JSON.stringify(grant);
+  policy.Statement = [...[policy.Statement].flat().filter(isOther), grant];
+  await s3("PUT", resource, { query, body: JSON.stringify(policy, null, 2) });
+}
+
+function enableLogging(bucket) {
+  const fields = [
+    field("target", "Target bucket", {
+      required: true,
+      hint: "A bucket in the same placement. Its policy is extended to allow the delivery.",
+    }),
+    field("prefix", "Prefix", { value: `${bucket}/` }),
+    field("date", "Partition keys by", {
+      options: { "": "None", EventTime: "Event time", DeliveryTime: "Delivery time" },
+    }),
+  ];
+  const enable = async ({ target, prefix, date }) => {
+    await grantLogDelivery(bucket, target, prefix);
+    const format =
+      date &&
+      xml("TargetObjectKeyFormat", xml("PartitionedPrefix", xml("PartitionDateSource", date)));
+    const location = [xml("TargetBucket", target), xml("TargetPrefix", prefix)];
+    return setLogging(bucket, xml("LoggingEnabled", location, format));
+  };
+  dialog("Enable access logs", fields, enable, { label: "Enable" });
+}
+
 function settings({ bucket }) {
   const [url, query] = [path`data/${bucket}`, { versioning: true }];
   const setting = (title, state, action, description) =>
@@ -336,20 +382,24 @@ function settings({ bucket }) {
   const setVersioning = (status) => () =>
     sendXml("PUT", { bucket }, query, xml("VersioningConfiguration", xml("Status", status)));
   return live(async () => {
-    const [configuration, { search_index }] = await Promise.all([
+    const [configuration, logging, { search_index }, lock] = await Promise.all([
       getXml({ bucket }, query),
+      getXml({ bucket }, { logging: true }),
       get(url),
+      lockConfiguration(bucket),
     ]);
     const versioning = text(configuration, "Status").toLowerCase() || "off";
+    const logTarget = text(logging, "TargetBucket");
     return [
       setting(
         "Versioning",
         versioning,
         versioning === "enabled"
-          ? button("Suspend versioning", setVersioning("Suspended"))
+          ? !lock && button("Suspend versioning", setVersioning("Suspended"))
           : button("Enable versioning", setVersioning("Enabled")),
         "Keeps the previous version when an object is overwritten or deleted.",
       ),
+      bucketLock(bucket, lock, versioning === "enabled"),
       setting(
         "Search index",
         search_index ? "enabled" : "off",
@@ -357,6 +407,16 @@ function settings({ bucket }) {
           put(url, { json: { search_index: !search_index } }),
         ),
         "Indexes tags, metadata, content types, sizes and times. Existing objects are indexed in the background.",
+      ),
+      setting(
+        "Access logs",
+        logTarget ? "enabled" : "off",
+        logTarget
+          ? button("Disable logging", () => setLogging(bucket))
+          : button("Enable logging", () => enableLogging(bucket)),
+        logTarget
+          ? ["Requests are logged to ", name(`${logTarget}/${text(logging, "TargetPrefix")}`), "."]
+          : "Records the requests to this bucket as objects in a target bucket.",
       ),
       setting(
         "Delete this bucket",

@@ -1,8 +1,9 @@
 // The conflicts page, which compares each losing version with the current value.
 
-import { get, nullIfMissing, path, post, regionNames, state } from "./api.js";
+import { get, nullIfMissing, path, post, regionsOf, state } from "./api.js";
 import { diff } from "./diff.js";
 import { bytes, describeData, fromBase64, time } from "./format.js";
+import { placementPicker } from "./placements.js";
 import { readValue } from "./record.js";
 import { keyLink } from "./records.js";
 import { s3 } from "./s3.js";
@@ -26,10 +27,13 @@ import {
 const PAGE_SIZE = 10;
 const DELETED = "(deleted)";
 
-export function conflictsPage({ region: target = state.topology.region, namespace, after }) {
+export function conflictsPage({ region = state.topology.region, placement, namespace, after }) {
+  const regions = regionsOf(placement);
+  const target = regions.includes(region) ? region : regions[0];
   const list = async () => {
     const page = await get("cluster/conflicts", {
       target,
+      placement,
       query: { namespace, after, order: "newest", limit: PAGE_SIZE },
     });
     const none = empty(
@@ -48,7 +52,8 @@ export function conflictsPage({ region: target = state.topology.region, namespac
       "Conflicts",
       "Versions that lost to a concurrent write, newest first",
       filter("namespace", "Namespace"),
-      picker("region", "Region", regionNames(), target),
+      placementPicker(placement),
+      picker("region", "Region", regions, target),
     ),
     // No polling, because a new conflict would move the buttons under the pointer.
     live(list),

@@ -2,6 +2,7 @@
 
 import { PAGE_SIZE, get, path, post, regionNames, remove, state } from "./api.js";
 import { bytes, count, duration, number, time, words } from "./format.js";
+import { placementPicker } from "./placements.js";
 import {
   actions,
   badge,
@@ -25,8 +26,8 @@ import {
 const POLL_MS = 3000;
 
 export const jobsPage = (params) => [
-  header("Jobs", "Background work, backups and event delivery"),
-  tabs(params, {}, { workers, backups, sinks, consumers, erasures }),
+  header("Jobs", "Background work, backups and event delivery", placementPicker(params.placement)),
+  tabs(params, { placement: params.placement }, { workers, backups, sinks, consumers, erasures }),
 ];
 
 /** Selects the node for data that each node keeps separately. Tenants can only select a region. */
@@ -43,9 +44,9 @@ export function nodePicker(selected) {
   });
 }
 
-function workers({ node: target, match = "" }) {
+function workers({ node: target, placement, match = "" }) {
   const list = async () => {
-    const { workers } = await get("cluster/workers", { target });
+    const { workers } = await get("cluster/workers", { target, placement });
     // Instances that have nothing to report share a row, because some exist once per partition.
     const groups = Map.groupBy(
       workers.filter((worker) => worker.path.includes(match)),
@@ -82,12 +83,12 @@ function workers({ node: target, match = "" }) {
   return card(null, [filter("match", "Filter by name"), nodePicker(target)], live(list, POLL_MS));
 }
 
-function backups() {
+function backups({ placement }) {
   const start = (backup, label, operation) =>
     button(label, () => post(`cluster/backups/${backup.name}/${operation}`));
   const list = async () =>
     table(
-      (await get("cluster/backups")).backups,
+      (await get("cluster/backups", { placement })).backups,
       {
         Backup: (backup) => [
           h("strong", backup.name),
@@ -112,7 +113,7 @@ function backups() {
     );
   const jobs = async () =>
     table(
-      (await get("cluster/backup-jobs")).jobs.reverse().slice(0, PAGE_SIZE),
+      (await get("cluster/backup-jobs", { placement })).jobs.reverse().slice(0, PAGE_SIZE),
       {
         Requested: (job) => time(job.requested_at),
         Job: (job) => `${words(job.kind)} ${job.backup}`,
@@ -133,29 +134,29 @@ function backups() {
   ];
 }
 
-function sinks({ sink, after }) {
+function sinks({ sink, placement, after }) {
   const list = async () =>
     table(
-      (await get("cluster/sinks")).sinks,
+      (await get("cluster/sinks", { placement })).sinks,
       {
         Sink: (row) => h("strong", row.name),
         Protocol: (row) => row.protocol,
         ARN: (row) => h("code", row.arn),
         "Dead letters": (row) =>
-          link(count(row.dead_letters, "event"), "jobs", { tab: "sinks", sink: row.name }),
+          link(count(row.dead_letters, "event"), "jobs", { tab: "sinks", placement, sink: row.name }),
       },
       empty(
         "No sinks are configured",
         "Add a [[sink]] table to regions.toml to send events to a webhook, NATS or Kafka.",
       ),
     );
-  return [card("Sinks", null, live(list, POLL_MS)), sink && deadLetters(sink, after)];
+  return [card("Sinks", null, live(list, POLL_MS)), sink && deadLetters(sink, placement, after)];
 }
 
-function deadLetters(sink, after) {
+function deadLetters(sink, placement, after) {
   const url = path`cluster/sinks/${sink}/dead-letters`;
   const replay = (query) => async () => {
-    const { removed, dead_letters } = await post(`${url}/replay`, { query });
+    const { removed, dead_letters } = await post(`${url}/replay`, { placement, query });
     const delivered = `Delivered ${count(removed, "event")}`;
     if (dead_letters.length)
       throw new Error(
@@ -164,7 +165,7 @@ function deadLetters(sink, after) {
     return delivered;
   };
   const list = async () => {
-    const page = await get(url, { query: { after } });
+    const page = await get(url, { placement, query: { after } });
     return [
       table(
         page.dead_letters,
@@ -176,7 +177,7 @@ function deadLetters(sink, after) {
             actions(
               button("Replay", replay({ id })),
               dangerButton("Discard", sink, "The event will never be delivered.", () =>
-                remove(url, { query: { id } }),
+                remove(url, { placement, query: { id } }),
               ),
             ),
         },
@@ -192,10 +193,10 @@ function deadLetters(sink, after) {
   );
 }
 
-function consumers() {
+function consumers({ placement }) {
   const list = async () =>
     table(
-      (await get("cluster/consumers")).consumers,
+      (await get("cluster/consumers", { placement })).consumers,
       {
         Consumer: (consumer) => consumer.name,
         State: (consumer) => badge(consumer.state),
@@ -206,7 +207,7 @@ function consumers() {
             "Delete",
             name,
             "Changes that the consumer has not read can then be removed from the log.",
-            () => remove(path`cluster/consumers/${name}`),
+            () => remove(path`cluster/consumers/${name}`, { placement }),
           ),
       },
       empty("No consumers", "Backups, sinks and named change feeds appear here."),
@@ -214,9 +215,9 @@ function consumers() {
   return card("Log consumers", null, live(list, POLL_MS));
 }
 
-function erasures({ after }) {
+function erasures({ placement, after }) {
   const list = async () => {
-    const page = await get("cluster/erasures", { query: { after, limit: PAGE_SIZE } });
+    const page = await get("cluster/erasures", { placement, query: { after, limit: PAGE_SIZE } });
     return [
       table(
         page.erasures,

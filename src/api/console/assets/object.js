@@ -2,6 +2,7 @@
 
 import { PAGE_SIZE, canWrite, nullIfMissing, path, post, request } from "./api.js";
 import { bytes, describeData, time, toBase64 } from "./format.js";
+import { versionLock } from "./lock.js";
 import { all, decodedKey, getXml, s3, s3Url, sendXml, text, xml } from "./s3.js";
 import {
   actions,
@@ -68,7 +69,17 @@ export function objectPage({ bucket, key, version, after }) {
 }
 
 async function details(object) {
-  const head = await s3("HEAD", object).catch(nullIfMissing);
+  const head = await s3("HEAD", object)
+    .catch(nullIfMissing)
+    .catch((error) => (error.status === 400 ? error : Promise.reject(error)));
+  if (head instanceof Error)
+    return h(
+      ".card",
+      empty(
+        "This object cannot be displayed",
+        "If it is encrypted with a customer-provided key, use an S3 client that has the key.",
+      ),
+    );
   if (!head)
     return h(
       ".card",
@@ -110,11 +121,14 @@ async function details(object) {
             Modified: time(modified),
             ETag: h("code", etag?.replaceAll('"', "")),
             Version: object.version,
+            Encryption: head.getResponseHeader("x-amz-server-side-encryption"),
+            "KMS key": head.getResponseHeader("x-amz-server-side-encryption-aws-kms-key-id"),
             ...Object.fromEntries(metadata),
           }),
         ),
       ),
       live(() => tags(object)),
+      live(() => versionLock(object)),
     ),
   );
 }

@@ -19,6 +19,8 @@ import {
 
 const POLL_MS = 2000;
 const SAMPLES_MAX = 90;
+/** Larger clusters are drawn as a tree. */
+const ELLIPSE_REGIONS_MAX = 6;
 
 /** Traffic while the overview was open, oldest first. Nodes store no history. */
 const samples = [];
@@ -43,7 +45,18 @@ async function loadRegion(name) {
   }
 }
 
+/** Returns the digest of each region in a placement. */
+function loadPlacement({ name: placement, regions }) {
+  const load = async (target) => ({
+    name: `${target} (${placement})`,
+    peers: [],
+    digest: await get("cluster/digest", { target, placement }).catch(() => null),
+  });
+  return Promise.all(regions.map(load));
+}
+
 async function overview() {
+  const placements = Promise.all(state.topology.placements.map(loadPlacement));
   const regions = await Promise.all(regionNames().map(loadRegion));
   const nodes = regions.flatMap((region) => region.nodes);
   recordTraffic(nodes);
@@ -52,6 +65,7 @@ async function overview() {
   const links = regions.flatMap(({ name, peers }) =>
     peers.map((peer) => ({ from: name, ...peer })),
   );
+  const hasHubs = regions.some(({ name }) => hubsOf(name).length);
   return [
     h(
       ".tiles",
@@ -61,7 +75,7 @@ async function overview() {
         muted(`${count(nodes.length, "node")} responding`),
         healthy === regions.length ? "good" : "warn",
       ),
-      convergence(regions),
+      convergence(regions, ...(await placements).filter(({ length }) => length)),
       tile("Requests/s", number(rate), sparkline(samples.map((sample) => sample.rate))),
       tile(
         "Mean latency",
@@ -71,14 +85,20 @@ async function overview() {
     ),
     h(
       ".split",
-      card("Replication", muted("Round-trip times"), diagram(regions, links)),
+      hasHubs || regions.length > ELLIPSE_REGIONS_MAX
+        ? card(
+            "Replication",
+            hasHubs && muted("Thin lines lead to fallback hubs"),
+            tree(regions, links),
+          )
+        : card("Replication", muted("Round-trip times"), diagram(regions, links)),
       h(".stack", state.topology.dev && partitionControls(regions), problems(regions)),
     ),
     card(
       "Links",
-      null,
+      hasHubs && muted("Working links through hubs are omitted"),
       table(
-        links,
+        links.filter(({ via, link }) => !via || link !== "up"),
         {
           Link: (link) => `${link.from} → ${link.region}`,
           State: (link) => badge(link.link),
@@ -119,7 +139,8 @@ function recordTraffic(nodes) {
 const tile = (title, value, detail, tone = "") =>
   h("section.card.tile", h("h2", title), h(`strong.${tone}`, value), detail);
 
-function convergence(regions) {
+/** Describes the first group of regions that has not converged. */
+function convergence(regions, ...otherGroups) {
   const result = (value, tone, detail) => tile("Digests", value, muted(detail), tone);
   const missing = regions.filter(({ digest }) => !digest).map(({ name }) => name);
   if (missing.length) return result("Unknown", "warn", `No digest from ${missing.join(", ")}`);
@@ -127,7 +148,8 @@ function convergence(regions) {
     new Set(regions.map(({ digest }) => JSON.stringify(digest[field][index]))).size > 1;
   const partitions = [...regions[0].digest.partitions.keys()];
   const different = partitions.filter(differs("partitions"));
-  if (!different.length) return result("Converged", "good", "All regions hold the same data");
+  if (!different.length && otherGroups.length) return convergence(...otherGroups);
+  if (!different.length) return result("Converged", "good", "All replicas hold the same data");
   // Regions that have applied the same changes must have the same digest.
   if (!different.every(differs("vector")))
     return result("Diverged", "bad", "Run atoll scrub to repair");
@@ -165,21 +187,79 @@ function diagram(regions, links) {
   const ys = placed.map(({ y }) => y);
   const [top, bottom] = [Math.min(...ys) - 65, Math.max(...ys) + 65];
   const viewBox = [-radiusX - 85, top, 2 * radiusX + 170, bottom - top].join(" ");
-  const description = regions.map(({ name, health }) => `${name} is ${health}`).join(", ");
   return h(
     "svg.diagram",
-    { viewBox, role: "img", "aria-label": description },
+    { viewBox, role: "img", "aria-label": describe(regions) },
     edges,
     placed.map(vertex),
   );
 }
 
-function edge(one, other, links, regionCount) {
+const hubsOf = (name) => state.topology.regions.find(({ region }) => region === name)?.hubs ?? [];
+
+/** Draws each spoke to the right of its preferred hub. Arcs on the left connect the mesh. */
+function tree(regions, links) {
+  const [columnWidth, rowHeight, halfWidth, arcWidth] = [innerWidth < 700 ? 190 : 300, 44, 70, 50];
+  const parent = ({ name }) =>
+    hubsOf(name).find((hub) => regions.some((other) => other.name === hub));
+  const children = Map.groupBy(regions, parent);
+  const placed = [];
+  let rows = 0;
+  const place = (region, x) => {
+    const first = rows;
+    for (const child of children.get(region.name) ?? []) place(child, x + columnWidth);
+    rows = Math.max(rows, first + 1);
+    placed.push({ ...region, x, y: (rowHeight * (first + rows)) / 2 });
+  };
+  for (const region of children.get(undefined)) place(region, 0);
+  const connector = (one, other) => {
+    const isMesh = !parent(one) && !parent(other) && one.y < other.y;
+    if (!isMesh && !hubsOf(one.name).includes(other.name)) return null;
+    const bend = isMesh
+      ? -halfWidth - 15 - (arcWidth * (other.y - one.y)) / (rowHeight * rows)
+      : (one.x + other.x) / 2;
+    const end = other.x + (isMesh ? -halfWidth : halfWidth);
+    const kind = isMesh || parent(one) === other.name ? "" : ".fallback";
+    return h(
+      `g.edge${kind}.${toneOf(linksBetween(one, other, links).worst.link)}`,
+      h("path", {
+        d: `M${one.x - halfWidth} ${one.y}C${bend} ${one.y} ${bend} ${other.y} ${end} ${other.y}`,
+      }),
+    );
+  };
+  const label = ({ name, health, x, y }) =>
+    h(
+      `g.vertex.${toneOf(health)}`,
+      { transform: `translate(${x} ${y})` },
+      h("rect", { x: -halfWidth, y: -18, width: 2 * halfWidth, height: 36, rx: 10 }),
+      h("text.title", { y: -2 }, truncate(name, 17)),
+      h("text", { y: 12 }, words(health)),
+    );
+  const width = Math.max(...placed.map(({ x }) => x)) + 2 * halfWidth + arcWidth + 20;
+  const height = rowHeight * rows + 20;
+  const viewBox = [-halfWidth - arcWidth - 5, -10, width, height].join(" ");
+  return h(
+    "svg.diagram.tree",
+    { viewBox, height, role: "img", "aria-label": describe(regions) },
+    placed.flatMap((one) => placed.map((other) => connector(one, other))),
+    placed.map(label),
+  );
+}
+
+const describe = (regions) => regions.map(({ name, health }) => `${name} is ${health}`).join(", ");
+
+/** Returns the reports from both ends of a link, and the report with the worse state. */
+function linksBetween(one, other, links) {
   const ends = [one.name, other.name];
   const both = links.filter((link) => ends.includes(link.from) && ends.includes(link.region));
   const worst = both.find(({ link }) => link === "paused") ??
     both.find(({ link }) => link !== "up") ??
     both[0] ?? { link: "unknown" };
+  return { both, worst };
+}
+
+function edge(one, other, links, regionCount) {
+  const { both, worst } = linksBetween(one, other, links);
   const backlog = both.reduce((sum, link) => sum + link.backlog_changes, 0);
   const lines = [
     worst.link === "up" ? duration(worst.rtt_ms) : words(worst.link),

@@ -10,7 +10,7 @@ import {
   path,
   post,
   put,
-  regionNames,
+  regionsOf,
   remove,
   request,
 } from "./api.js";
@@ -41,6 +41,11 @@ export const RECORD_TYPES = {
     description: "A register holds one value. Concurrent writes conflict.",
   },
   counters: { view: counter, description: "A counter sums the increments of all regions." },
+  bounded_counters: {
+    view: boundedCounter,
+    description:
+      "A bounded counter never drops below its floor. Each region spends its own rights.",
+  },
   sets: {
     view: set,
     description: "A set holds strings. An addition wins over a concurrent removal.",
@@ -78,21 +83,28 @@ export function recordPage({ namespace, tab = "registers", key, after }) {
       link(namespace, "records", { namespace, tab }),
       ` · ${RECORD_TYPES[tab].description}`,
     ]),
-    h(".columns", regionNames().map(column)),
+    live(async () => {
+      // A policy can allow access to records without allowing access to the settings.
+      const { placement } = await get(path`data/${namespace}`).catch(() => ({}));
+      return h(".columns", { "data-key": regionsOf(placement) }, regionsOf(placement).map(column));
+    }),
   ];
 }
 
 const editing = (...buttons) => canWrite() && actions(buttons);
 
 /** Reads a register or a map field. `versions` has several entries if there are siblings. */
-export async function readValue(url, target) {
-  const response = await request("GET", url, { target, headers: LOCAL }).catch(nullIfMissing);
+export async function readValue(url, target, query) {
+  const response = await request("GET", url, { target, query, headers: LOCAL }).catch(
+    nullIfMissing,
+  );
   if (!response) return { versions: [], condition: { "If-None-Match": "*" } };
   if (response.status === 300) {
-    const { siblings, context } = await response.json();
+    const { siblings, context, merge_error } = await response.json();
     return {
       versions: siblings.map((sibling) => ({ ...sibling, data: fromBase64(sibling.value_base64) })),
       condition: { "Atoll-Context": context },
+      mergeError: merge_error?.detail,
     };
   }
   const [content_type, version, expires_at, etag] = [
@@ -105,6 +117,7 @@ export async function readValue(url, target) {
   return {
     versions: [{ data, content_type, version, expires_at }],
     condition: { "If-Match": etag },
+    mergedBy: response.headers.get("Atoll-Merged-By"),
   };
 }
 
@@ -146,17 +159,33 @@ function editValue(
   );
 }
 
+async function showSiblings({ url, target }) {
+  const { versions } = await readValue(url, target, { siblings: "true" });
+  dialog(
+    `Siblings in ${target}`,
+    versions.map(({ version, data }) =>
+      h("", h("code", version), code(truncate(describeData(data), 20_000))),
+    ),
+  );
+}
+
 async function register(record) {
-  const { versions, condition } = await readValue(record.url, record.target);
+  const { versions, condition, mergedBy, mergeError } = await readValue(record.url, record.target);
   const edit = (label, version) => button(label, () => editValue(record, condition, version));
   if (!versions.length) return [empty("No value in this region"), editing(edit("Write"))];
   const hasSiblings = versions.length > 1;
   return [
+    mergeError && notice("bad", mergeError),
     hasSiblings && notice("warn", `${versions.length} concurrent versions`),
     versions.map((version) => [
       code(truncate(describeData(version.data), 20_000)),
       facts({
         Type: version.content_type,
+        "Merged by": mergedBy && [
+          h("code", mergedBy),
+          " ",
+          button("Show siblings", () => showSiblings(record)),
+        ],
         Version: h("code", version.version),
         Expires: version.expires_at && time(version.expires_at),
       }),
@@ -166,25 +195,54 @@ async function register(record) {
   ];
 }
 
+function addAmount(url, target) {
+  // Submitting the dialog again after a timeout must not add twice.
+  const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
+  dialog(
+    `Add in ${target}`,
+    field("amount", "Amount", {
+      value: 1,
+      required: true,
+      pattern: "-?[0-9]+",
+      hint: "A negative amount subtracts.",
+    }),
+    ({ amount }) => post(url, { target, headers, body: `{"add":${BigInt(amount)}}` }),
+  );
+}
+
 async function counter({ url, target, deletion }) {
   const { value, value_text } = await get(url, { target, headers: LOCAL });
-  const add = () => {
-    // Submitting the dialog again after a timeout must not add twice.
-    const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
-    dialog(
-      `Add in ${target}`,
-      field("amount", "Amount", {
-        value: 1,
-        required: true,
-        pattern: "-?[0-9]+",
-        hint: "A negative amount subtracts.",
-      }),
-      ({ amount }) => post(url, { target, headers, body: `{"add":${BigInt(amount)}}` }),
-    );
-  };
   return [
     h("strong.figure", BigInt(value_text ?? value).toLocaleString("en")),
-    editing(button("Add", add), deletion()),
+    editing(
+      button("Add", () => addAmount(url, target)),
+      deletion(),
+    ),
+  ];
+}
+
+async function boundedCounter({ url, target, deletion }) {
+  const state = await get(`${url}/rights`, { target, headers: LOCAL }).catch(nullIfMissing);
+  const integer = { required: true, pattern: "-?[0-9]+" };
+  const create = () =>
+    dialog(
+      `Create in ${target}`,
+      [field("value", "Value", integer), field("floor", "Floor", { ...integer, value: "0" })],
+      ({ value, floor }) =>
+        put(url, { target, body: `{"value":${BigInt(value)},"floor":${BigInt(floor)}}` }),
+    );
+  if (!state) return [empty("No counter in this region"), editing(button("Create", create))];
+  const rights = Object.entries(state.rights).map(([region, held]) => [
+    `Rights in ${region}`,
+    held.toLocaleString("en"),
+  ]);
+  return [
+    h("strong.figure", BigInt(state.value_text ?? state.value).toLocaleString("en")),
+    facts({ Floor: state.floor.toLocaleString("en"), ...Object.fromEntries(rights) }),
+    editing(
+      button("Add", () => addAmount(url, target)),
+      deletion(),
+    ),
   ];
 }
 

@@ -9,11 +9,13 @@ import {
   parseExactly,
   path,
   put,
-  regionNames,
+  regionsOf,
   remove,
   request,
 } from "./api.js";
 import { bytes, number, time, truncate } from "./format.js";
+import { handlersCard } from "./handlers.js";
+import { placementColumn, placementField } from "./placements.js";
 import { RECORD_TYPES, recordPage } from "./record.js";
 import {
   badge,
@@ -52,13 +54,26 @@ export function recordsPage(params) {
   );
   if (!namespace)
     return [
-      header("Records", "Registers, counters, sets, maps and flags", open),
+      header(
+        "Records",
+        "Registers, counters, sets, maps and flags",
+        isAdmin() && button("Create namespace", createNamespace),
+        open,
+      ),
       h(".card", live(namespaceList)),
     ];
   const lists = Object.keys(RECORD_TYPES).map((tab) => [tab, () => keyList({ ...params, tab })]);
   return [
     header(name(namespace), [link("Records", "records"), " / ", namespace], open),
-    tabs(params, { namespace }, { ...Object.fromEntries(lists), changes, settings }),
+    tabs(
+      params,
+      { namespace },
+      {
+        ...Object.fromEntries(lists),
+        changes,
+        settings: () => [settings(params), handlersCard(namespace)],
+      },
+    ),
   ];
 }
 
@@ -85,17 +100,32 @@ function openRecord({ namespace, tab }) {
   );
 }
 
+function createNamespace() {
+  dialog(
+    "Create namespace",
+    [field("namespace", "Name", { required: true }), placementField()],
+    async ({ namespace, placement }) => {
+      await put(path`data/${namespace}`, { json: placement ? { placement } : {} });
+      go("records", { namespace });
+    },
+    { label: "Create" },
+  );
+}
+
 async function namespaceList() {
-  const { usage } = await get("data");
-  return table(
+  const { usage, unreachable_placements = [] } = await get("data");
+  const warning = (name) => notice("warn", `${name} is unreachable, so its usage is missing.`);
+  const list = table(
     usage.filter(({ namespace }) => !namespace.endsWith("/")),
     {
       Namespace: ({ namespace }) => link([icon("records"), namespace], "records", { namespace }),
+      Placement: placementColumn(),
       Keys: (row) => number(row.used_records),
       Size: (row) => bytes(row.used_bytes),
     },
     empty("No namespaces yet", "Write a record to create the first namespace."),
   );
+  return [unreachable_placements.map(warning), list];
 }
 
 function keyList({ namespace, tab, prefix, after }) {
@@ -115,7 +145,7 @@ function keyList({ namespace, tab, prefix, after }) {
             Version: (row) => h("code", row.version),
           }),
         },
-        empty(`No ${tab} here`, RECORD_TYPES[tab].description),
+        empty(`No ${tab.replace("_", " ")} here`, RECORD_TYPES[tab].description),
       ),
       pager(page.next),
     ];
@@ -147,7 +177,7 @@ function changes({ namespace, prefix }) {
       }
     } catch (error) {
       patch(status, notice("bad", error.message));
-      if ([400, 401, 403, 410].includes(error.status)) return;
+      if ([307, 400, 401, 403, 410].includes(error.status)) return;
     }
     if (!signal.aborted) setTimeout(follow, RECONNECT_MS);
   };
@@ -189,26 +219,28 @@ const eventTable = (events) =>
 
 function settings({ namespace }) {
   const url = path`data/${namespace}`;
-  const choices = [
-    ["conflict_policy", "Conflict policy", ["lww", "siblings"]],
+  const choicesIn = (placement) => [
+    ["conflict_policy", "Conflict policy", null, "lww, siblings or custom:HANDLER"],
     [
       "default_consistency",
       "Default consistency",
       ["eventual", "local_quorum", "global_quorum", "strong"],
     ],
-    ["home_region", "Home region", ["", ...regionNames()]],
+    ["home_region", "Home region", ["", ...regionsOf(placement)]],
     ["mode", "Write mode", ["", "home_writes"]],
   ];
   return live(async () => {
     const stored = await get(url);
+    const choices = choicesIn(stored.placement);
     const current = (key) => stored[key] ?? "";
     const edit = () =>
       dialog(
         "Edit settings",
-        choices.map(([key, label, options]) =>
+        choices.map(([key, label, options, hint]) =>
           field(key, label, {
             value: current(key),
-            options: [...new Set([...options, current(key)])],
+            hint,
+            options: options && [...new Set([...options, current(key)])],
           }),
         ),
         (values) => {
@@ -231,7 +263,10 @@ function settings({ namespace }) {
       isAdmin() && [button("Edit settings", edit), drop],
       h(
         ".body",
-        facts(Object.fromEntries(choices.map(([key, label]) => [label, current(key) || "None"]))),
+        facts({
+          Placement: stored.placement,
+          ...Object.fromEntries(choices.map(([key, label]) => [label, current(key) || "None"])),
+        }),
       ),
     );
   });

@@ -15,6 +15,7 @@ import {
   live,
   meter,
   notice,
+  prose,
   table,
 } from "./ui.js";
 
@@ -32,7 +33,44 @@ export function regionsPage() {
       button("Add region", addRegion, "primary"),
     ),
     live(list, 3000),
+    live(dnsCard, 3000),
   ];
+}
+
+async function dnsCard() {
+  const { zone, regions, servers } = await get("cluster/dns");
+  if (!zone && !regions.some(({ drained }) => drained)) return [];
+  const health = (server, region) => {
+    const probed = server.regions.find((probed) => probed.region === region);
+    if (!probed) return "–";
+    const { healthy_addresses, errors, responses } = probed;
+    return [
+      badge(healthy_addresses.length ? "up" : "down"),
+      ` ${count(responses, "response")}`,
+      h("p.muted", [...healthy_addresses, ...errors].join(", ")),
+    ];
+  };
+  return card(
+    zone ? `DNS routing for ${zone}` : "DNS routing",
+    [],
+    table(regions, {
+      Region: ({ region }) => h("strong", region),
+      Routing: ({ drained }) => (drained ? badge("drained", "warn") : badge("active")),
+      ...Object.fromEntries(
+        servers.map((server) => [server.name, ({ region }) => health(server, region)]),
+      ),
+      Actions: ({ region, drained }) =>
+        drained
+          ? button("Resume routing", () => post(`cluster/dns/${region}/resume`))
+          : dangerButton(
+              "Drain clients",
+              region,
+              "Clients of the global name move to other regions. The region keeps serving requests.",
+              () => post(`cluster/dns/${region}/drain`),
+            ),
+    }),
+    servers.map(({ name, error }) => error && notice("warn", prose(`${name}: ${error}`))),
+  );
 }
 
 function addRegion() {
@@ -53,9 +91,67 @@ function addRegion() {
   );
 }
 
-function regionCard({ region, state, ready_partitions }, partitions) {
+function demote(region, primary, takeover) {
+  dialog(
+    `Use ${region} as a secondary`,
+    [
+      h("p", "A secondary serves reads locally and forwards writes. Its homes move to a primary."),
+      field("primary", "Preferred primary", {
+        value: primary ?? "",
+        hint: "Defaults to the first available primary.",
+      }),
+      field("takeover_after_ms", "Take over after (ms)", {
+        type: "number",
+        min: 1,
+        value: takeover ?? "",
+        hint: "Time without a primary after which the region executes writes. Leave empty to reject them.",
+      }),
+    ],
+    (query) => post(`cluster/regions/${region}/demote`, { query }),
+  );
+}
+
+function promote(region) {
+  dialog(
+    `Promote ${region}`,
+    [
+      h("p", "The region executes the writes of its clients. Other primaries remain primaries."),
+      field("force", "Force", {
+        options: ["false", "true"],
+        value: "false",
+        hint: "Proceeds without a majority of regions. Use this only if the unreachable regions are down.",
+      }),
+    ],
+    (query) => post(`cluster/regions/${region}/promote`, { query }),
+    { label: "Promote" },
+  );
+}
+
+async function forwarding(target) {
+  const { regions, taken_over } = await get("cluster/regions", { target });
+  if (taken_over) return notice("warn", "This secondary executes writes until a primary is ready.");
+  const { primary, takeover_after_ms: takeover } = regions.find(({ region }) => region === target);
+  return h(
+    "p.body.muted",
+    `Forwards writes to ${primary ?? "the first available primary"}. `,
+    takeover
+      ? `Takes over after ${duration(takeover)} without a primary.`
+      : "Does not take over automatically.",
+  );
+}
+
+function regionCard(
+  { region, state, role, primary, takeover_after_ms, ready_partitions },
+  partitions,
+) {
   const url = `cluster/regions/${region}`;
+  const isSecondary = state === "active" && role === "secondary";
   const buttons = [
+    isSecondary && button("Promote", () => promote(region)),
+    state === "active" &&
+      button(isSecondary ? "Edit forwarding" : "Demote", () =>
+        demote(region, primary, takeover_after_ms),
+      ),
     state === "active" &&
       dangerButton(
         "Decommission",
@@ -75,7 +171,7 @@ function regionCard({ region, state, ready_partitions }, partitions) {
   const departure = async () =>
     notice("warn", (await get(url)).waiting_for ?? "The region is leaving.");
   return card(
-    [region, " ", badge(state)],
+    [region, " ", badge(state), " ", isSecondary && badge(role)],
     buttons,
     h(
       "",
@@ -89,6 +185,7 @@ function regionCard({ region, state, ready_partitions }, partitions) {
           ),
         ),
     ),
+    h("", isSecondary && live(() => forwarding(region), 3000)),
     h("", ["leaving", "evicting"].includes(state) && live(departure, 3000)),
     state === "removed"
       ? h("p.body.muted", "To let this region join again, run atoll region readmit.")
@@ -96,13 +193,28 @@ function regionCard({ region, state, ready_partitions }, partitions) {
   );
 }
 
+function encryptionState({ root_key, error, unencrypted_bytes }) {
+  if (!root_key) return "Off";
+  const pending = unencrypted_bytes > 0 && `${bytes(unencrypted_bytes)} left`;
+  return [
+    error ? badge("root key failing", "bad") : badge(pending || "encrypted", pending ? "warn" : "good"),
+    h("p.muted", error ?? root_key),
+  ];
+}
+
 async function details(target) {
   const [{ nodes, partitions, settled }, statuses] = await Promise.all([
     get("cluster/nodes", { target }),
     nodeStatuses(target),
   ]);
+  const encryptions = await Promise.all(
+    statuses.map(({ node }) =>
+      get("cluster/encryption", { target: `${target}/${node}` }).catch(() => ({})),
+    ),
+  );
   const rows = nodes.map((node) => ({
     ...node,
+    encryption: encryptions.find((encryption) => encryption.node === node.node),
     status: statuses.find((status) => status.node === node.node),
   }));
   const change = (url) => () => post(`cluster/${url}`, { target });
@@ -123,6 +235,7 @@ async function details(target) {
       ],
       Zone: ({ zone }) => zone ?? "–",
       Disk: ({ status }) => (status?.disk ? disk(status.disk) : "–"),
+      Encryption: ({ encryption }) => (encryption ? encryptionState(encryption) : "–"),
       Leadership: ({ leads }) => meter(leads, partitions, `${leads} of ${partitions} partitions`),
       Replicas: ({ copies, status }) => (status?.resync ? resync(status.resync) : copies),
       Actions:

@@ -1,6 +1,6 @@
 // Requests to the S3 API, through the same-origin gateway at /v1/s3.
 
-import { path, requestError, withQuery, withRenewal } from "./api.js";
+import { path, request, requestError, withQuery, withRenewal } from "./api.js";
 
 export function s3Url({ bucket, key, version }, query) {
   const resource = key != null ? path`${bucket}/${key}` : bucket ? path`${bucket}` : "";
@@ -35,7 +35,15 @@ function send(method, resource, { query, body, headers, onProgress, signal } = {
   });
 }
 
-export const getXml = async (resource, query) => (await s3("GET", resource, { query })).responseXML;
+export async function getXml(resource, query) {
+  try {
+    return (await s3("GET", resource, { query })).responseXML;
+  } catch (error) {
+    // XMLHttpRequest reports a blocked redirect as a network failure. `request` explains it.
+    if (error.status === 0 && resource.bucket) await request("HEAD", path`s3/${resource.bucket}`);
+    throw error;
+  }
+}
 export const text = (element, selector) => element?.querySelector(selector)?.textContent ?? "";
 export const all = (element, selector) => [...(element?.querySelectorAll(selector) ?? [])];
 

@@ -147,6 +147,7 @@ export const picker = (name, label, options, value) =>
 const ICONS = {
   overview: "M3 12h4l3-8 4 16 3-8h4",
   regions: "M12 3a9 9 0 100 18 9 9 0 000-18c-5 5-5 13 0 18 5-5 5-13 0-18M3 12h18",
+  placements: "M12 21c-4-4-7-7-7-11a7 7 0 0114 0c0 4-3 7-7 11m0-13a2 2 0 100 4 2 2 0 000-4",
   buckets: "M4 6c0-4 16-4 16 0S4 10 4 6l2 13c1 3 11 3 12 0l2-13",
   records: "M4 5h16v14H4zM4 10h16M4 14.5h16M10 5v14",
   conflicts: "M12 21v-8L5 5m7 8 7-8M5 10V5h4m10 5V5h-4",

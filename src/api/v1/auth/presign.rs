@@ -46,7 +46,8 @@ pub(super) async fn create(request: &AuthRequest<'_>) -> HttpResult {
         version_id,
         seconds,
     } = body::parse_object(&request.body)?;
-    Namespace::new(None, &bucket).map_err(|error| Problem::invalid(error.to_string()))?;
+    let namespace =
+        Namespace::new(caller.grant.tenant, &bucket).map_err(|error| Problem::invalid(error.to_string()))?;
     // A link without a key would list the bucket.
     if key.is_empty() || seconds == 0 {
         return Err(Problem::invalid(
@@ -71,6 +72,13 @@ pub(super) async fn create(request: &AuthRequest<'_>) -> HttpResult {
     // Like a browser's `Host` header, the parsed URL omits a default port.
     let object = (base.authority(), bucket.as_str(), key.as_str());
     let target = sigv4::presign(object, &parameters, (&id, &secret), SystemTime::now());
+    // With global names, the bucket may belong to any tenant.
+    let namespace = Some(&namespace).filter(|_| !request.settings.s3_global_names);
+    let key = if request.security.residency.may_log(namespace) {
+        key.as_str()
+    } else {
+        "?"
+    };
     let resource = format!("{bucket}/{}", key.replace('%', "%25").replace('/', "%2F"));
     request
         .audit(("auth.presign", &resource), Ok(&caller), None)

@@ -25,8 +25,8 @@ const ENTRIES_MAX: usize = 1000;
 /// The heads of all nodes' audit logs.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct AuditHeads {
-    /// The last line of each node's audit log, up to one minute stale. Each line is JSON and
-    /// identifies its node.
+    /// The head of each node's audit log, up to one minute stale. Each head is JSON with the
+    /// `node`, the `sequence` number of its last line, and that line's hash in `previous`.
     pub(crate) heads: Vec<String>,
 }
 

@@ -126,6 +126,8 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
 pub(crate) struct Backups {
     /// The backups, in the order of the file.
     pub(crate) backups: Vec<Backup>,
+    /// Placements without a backup, and backups whose state this region does not read.
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The state of a backup at its target.
@@ -137,9 +139,11 @@ pub(crate) struct Backup {
     pub(crate) target: String,
     /// The region that writes the backup. Null if the backup is read-only.
     pub(crate) region: Option<String>,
+    /// The placement whose data is backed up. Null for the data that all regions store.
+    pub(crate) placement: Option<String>,
     /// Whether a key is configured.
     pub(crate) encrypted: bool,
-    /// The reason why the target could not be read.
+    /// The reason why the target could not be read, or why the backup of a placement cannot run.
     pub(crate) error: Option<String>,
     /// Name of the cluster that wrote the backup.
     pub(crate) cluster: Option<String>,
@@ -167,9 +171,15 @@ pub(crate) struct RestorableRange {
 }
 
 impl Backups {
-    pub(crate) async fn read(configs: &[BackupConfig], is_name_only: bool) -> Self {
+    pub(crate) async fn read(configs: &[BackupConfig], is_name_only: impl Fn(&BackupConfig) -> bool) -> Self {
         Self {
-            backups: join_all(configs.iter().map(|config| describe(config, is_name_only))).await,
+            backups: join_all(
+                configs
+                    .iter()
+                    .map(|config| describe(config, is_name_only(config))),
+            )
+            .await,
+            warnings: Vec::new(),
         }
     }
 }
@@ -177,17 +187,12 @@ impl Backups {
 impl Backup {
     /// Reads the state of a backup from its target.
     async fn read(target: &BackupTarget) -> Self {
-        let backup = Self {
-            target: target.location.to_string(),
-            encrypted: target.key_file.is_some(),
-            ..Self::default()
-        };
         let loaded: Result<_, BackupError> =
             async { Manifest::load(&Target::open(target).await?).await }.await;
         match loaded {
             Err(error) => Self {
                 error: Some(error.to_string()),
-                ..backup
+                ..Self::default()
             },
             Ok(manifest) => Self {
                 cluster: Some(manifest.header.cluster.to_string()),
@@ -199,7 +204,7 @@ impl Backup {
                     .collect(),
                 pending_partitions: manifest.header.needs_snapshot.len(),
                 missing_chunks: manifest.header.missing_chunks.len(),
-                ..backup
+                ..Self::default()
             },
         }
     }
@@ -215,7 +220,7 @@ pub(crate) struct BackupJobs {
 /// An operation on a backup.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct BackupJob {
-    /// ID of the job.
+    /// ID of the job. In a placement, it starts with the placement's name and a dot.
     pub(crate) id: String,
     /// Name of the backup.
     pub(crate) backup: String,
@@ -271,10 +276,10 @@ impl From<&Report> for JobProgress {
     }
 }
 
-impl From<Job> for BackupJob {
-    fn from(job: Job) -> Self {
+impl BackupJob {
+    fn new(api: &ClusterApi, job: Job) -> Self {
         Self {
-            id: job.id.to_string(),
+            id: api.scope.qualify(job.id),
             backup: job.backup.to_string(),
             kind: <&str>::from(&job.kind).to_owned(),
             region: job.region.to_string(),
@@ -296,22 +301,48 @@ async fn describe(config: &BackupConfig, is_name_only: bool) -> Backup {
     };
     Backup {
         name: config.name.to_string(),
+        target: config.target.location.to_string(),
+        encrypted: config.target.key_file.is_some(),
+        placement: config.placement.map(|name| name.to_string()),
         region: config.region.map(|region| region.to_string()),
         ..state
     }
 }
 
 async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    Ok(responses::json(
-        &Backups::read(&api.backups.configs, http.query.flag("names_only")?).await,
-    ))
+    let (backups, region, is_name_only) = (&api.backups, api.identity.region, http.query.flag("names_only")?);
+    // A region outside a placement needs no access to the placement's backups.
+    let outside = |config: &BackupConfig| {
+        config
+            .placement
+            .filter(|name| !backups.placements.regions(*name).contains(&region))
+    };
+    let mut list = Backups::read(&backups.configs, |config| {
+        is_name_only || outside(config).is_some()
+    })
+    .await;
+    for (backup, config) in list.backups.iter_mut().zip(&backups.configs) {
+        if let Some(reason) = backups.misconfiguration(config) {
+            backup.error = Some(reason);
+        } else if let Some(name) = outside(config) {
+            list.warnings.push(format!(
+                "backup {} was not read, because {region} is outside its placement: run `atoll backup \
+                 list --placement {name}`",
+                config.name
+            ));
+        }
+    }
+    list.warnings.extend(backups.uncovered_placements().map(|name| {
+        format!("placement {name} is not backed up: add a [[backup]] table with placement = \"{name}\"")
+    }));
+    Ok(responses::json(&list))
 }
 
 async fn submit(api: &ClusterApi, http: &HttpRequest<'_>, kind: JobKind) -> HttpResult {
     let job = api.backups.submit(path::name(http.params[0])?, kind).await?;
     Ok(responses::json_with_status(
         StatusCode::ACCEPTED,
-        &BackupJob::from(job),
+        &BackupJob::new(api, job),
     ))
 }
 
@@ -385,19 +416,27 @@ async fn jobs(api: &ClusterApi, _: &HttpRequest<'_>) -> HttpResult {
         .list()
         .await?
         .into_iter()
-        .map(BackupJob::from)
+        .map(|job| BackupJob::new(api, job))
         .collect();
     Ok(responses::json(&BackupJobs { jobs }))
 }
 
 async fn job(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    Ok(responses::json(&BackupJob::from(
-        api.backups.jobs.get(http.params[0].parse()?).await?,
+    Ok(responses::json(&BackupJob::new(
+        api,
+        api.backups
+            .jobs
+            .get(api.scope.unqualify(http.params[0]).parse()?)
+            .await?,
     )))
 }
 
 async fn cancel(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    Ok(responses::json(&BackupJob::from(
-        api.backups.jobs.cancel(http.params[0].parse()?).await?,
+    Ok(responses::json(&BackupJob::new(
+        api,
+        api.backups
+            .jobs
+            .cancel(api.scope.unqualify(http.params[0]).parse()?)
+            .await?,
     )))
 }

@@ -24,6 +24,7 @@ use crate::topology::peer_view::{LinkState, PeerView};
 #[test]
 fn status_serializes_all_fields() {
     let view = StatusView {
+        placements: Vec::new(),
         cluster: "test".parse().unwrap(),
         region: "us-east".parse().unwrap(),
         incarnation: 1,
@@ -64,6 +65,7 @@ fn status_serializes_all_fields() {
             partitions: vec![PartitionId(0)],
         }],
         peers: vec![PeerView {
+            via: Vec::new(),
             region: "eu-west".parse().unwrap(),
             state: RegionState::Degraded,
             link: LinkState::Up,

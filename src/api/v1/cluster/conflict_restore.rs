@@ -32,7 +32,7 @@ pub(super) async fn restore(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
     let scope = http.caller.grant.tenant.map(Namespace::for_tenant);
     let conflict = api
         .inspector
-        .conflict(scope, id, &admission)
+        .conflict(scope, api.scope.unqualify(id), &admission)
         .await?
         .ok_or_else(|| {
             Problem::not_found(format!(

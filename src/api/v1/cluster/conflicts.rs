@@ -9,6 +9,7 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
 use crate::api::state::ClusterApi;
+use crate::catalog::scope::EngineScope;
 use crate::model::access::Grant;
 use crate::model::ids::Namespace;
 use crate::model::limits;
@@ -61,10 +62,10 @@ struct Conflict {
 impl Conflict {
     /// Converts a conflict to its API representation, with the namespace name relative to the
     /// admin's tenant. Returns `None` if the admin may not see the namespace.
-    fn from_view(view: ConflictView, admin: &Grant) -> Option<Self> {
+    fn from_view(view: ConflictView, admin: &Grant, engine: &EngineScope) -> Option<Self> {
         let (content_type, size) = describe_value(&view).unzip();
         Some(Self {
-            id: view.id,
+            id: engine.qualify(view.id),
             content_type: content_type.flatten(),
             size,
             namespace: admin.name_of(&view.record.namespace)?.to_owned(),
@@ -126,7 +127,7 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
     let conflicts = page.conflicts.into_iter();
     let response = responses::json(&Conflicts {
         conflicts: conflicts
-            .filter_map(|view| Conflict::from_view(view, admin))
+            .filter_map(|view| Conflict::from_view(view, admin, &api.scope))
             .collect(),
         next: page.next,
     });

@@ -8,6 +8,7 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
 use crate::api::state::ClusterApi;
+use crate::catalog::scope::EngineScope;
 use crate::erasure::ErasureView;
 use crate::model::access::Grant;
 use crate::model::erasure::{ErasureId, ErasureIdError, Keys, Scope};
@@ -27,7 +28,7 @@ pub(crate) struct Erasures {
 /// A request to remove records from every file of every node.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Erasure {
-    /// Erasure ID.
+    /// Erasure ID. In a placement, it starts with the placement's name and a dot.
     pub(crate) id: String,
     /// The namespace or bucket. A name that ends in `/` denotes a whole tenant.
     pub(crate) namespace: String,
@@ -64,7 +65,7 @@ pub(crate) struct ErasureRegion {
 impl Erasure {
     /// Converts an erasure to its API representation. Returns `None` if it is outside the admin's
     /// tenant.
-    fn from_view(view: ErasureView, admin: &Grant) -> Option<Self> {
+    fn from_view(view: ErasureView, admin: &Grant, engine: &EngineScope) -> Option<Self> {
         let (key, prefix) = match &view.job.scope.keys {
             Keys::All => (None, None),
             Keys::Prefix(prefix) => (None, Some(prefix.to_string())),
@@ -78,7 +79,7 @@ impl Erasure {
             waiting_for: admin.tenant.map_or(status.waiting_for, |_| Vec::new()),
         });
         Some(Self {
-            id: view.id.to_string(),
+            id: engine.qualify(view.id),
             namespace: admin.name_of(&view.job.scope.namespace)?.to_owned(),
             key,
             prefix,
@@ -122,15 +123,15 @@ fn parse_id(text: &str) -> Result<ErasureId, Problem> {
 
 pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let view = api.erasures.request(scope(http)?).await?;
-    let erasure = Erasure::from_view(view, &http.caller.grant).ok_or_else(Problem::internal)?;
+    let erasure = Erasure::from_view(view, &http.caller.grant, &api.scope).ok_or_else(Problem::internal)?;
     Ok(responses::json_with_status(StatusCode::ACCEPTED, &erasure))
 }
 
 pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let id = parse_id(http.params[0])?;
+    let id = parse_id(api.scope.unqualify(http.params[0]))?;
     let _admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let view = api.erasures.get(id).await?;
-    match view.and_then(|view| Erasure::from_view(view, &http.caller.grant)) {
+    match view.and_then(|view| Erasure::from_view(view, &http.caller.grant, &api.scope)) {
         Some(erasure) => Ok(responses::json(&erasure)),
         None => Err(Problem::not_found(format!(
             "this region has no erasure {id}: check the ID with `atoll erase list`, or query the \
@@ -147,7 +148,7 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let views = api.erasures.list(&http.caller.grant, after, limit).await?;
     let next = views.get(limit - 1).map(|view| view.id.to_string());
-    let visible = |view| Erasure::from_view(view, &http.caller.grant);
+    let visible = |view| Erasure::from_view(view, &http.caller.grant, &api.scope);
     let erasures = views.into_iter().filter_map(visible).collect();
     responses::counted(responses::json(&Erasures { erasures, next }), &admission).await
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{Response, StatusCode};
+use axum::http::{HeaderMap, Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
@@ -156,7 +156,7 @@ fn changed_key_response(api: &ClusterApi, status: StatusCode, key: ChangedAccess
         secret: key.secret,
     };
     let mut response = responses::json_with_status(status, &changed);
-    let session = data::token_header(&api.sessions, &key.session);
+    let session = data::token_header(&api.sessions, &HeaderMap::new(), &key.session);
     response.headers_mut().insert(&ATOLL_SESSION, session);
     // Make the key ID available to the audit log.
     response.extensions_mut().insert(key.id);
@@ -227,16 +227,16 @@ pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResu
     Ok(changed_key_response(api, StatusCode::CREATED, created))
 }
 
-/// Returns the tenant that will own a new key, or `None` for a cluster-level key.
-fn tenant(http: &HttpRequest<'_>) -> Result<Option<Tenant>, Problem> {
+/// Returns the tenant that a request applies to, or `None` for the cluster level.
+pub(super) fn tenant(http: &HttpRequest<'_>) -> Result<Option<Tenant>, Problem> {
     let caller_tenant = http.caller.grant.tenant;
     let Some(name) = http.query.text("tenant") else {
         return Ok(caller_tenant);
     };
     if caller_tenant.is_some() {
         return Err(Problem::invalid(
-            "the query parameter \"tenant\" is only for cluster admins: omit it to create a key \
-             for your own tenant",
+            "the query parameter \"tenant\" is only for cluster admins: omit it to use \
+             your own tenant",
         ));
     }
     let tenant = name.parse::<Tenant>();

@@ -11,13 +11,20 @@ mod conflicts;
 pub(crate) mod consumers;
 pub(crate) mod departures;
 pub(crate) mod digest;
+pub(crate) mod dns;
+pub(crate) mod encryption;
 pub(crate) mod erasures;
 pub(crate) mod keys;
+pub(crate) mod kms;
+pub(crate) mod merge_handlers;
 pub(crate) mod missing_objects;
 pub(crate) mod nodes;
+pub(crate) mod placed;
+pub(crate) mod placements;
 pub(crate) mod recovery;
 pub(crate) mod regions;
 mod remote_region;
+pub(crate) mod roles;
 pub(crate) mod scrub;
 pub(crate) mod sinks;
 mod status;
@@ -109,6 +116,31 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     .responses(200, "The workers", json::<workers::Workers>()),
     Endpoint::new(
         Get,
+        "/v1/cluster/encryption",
+        "Returns the state of this node's encryption at rest.",
+        Handler::Operators("encryption.get", |api, _| Box::pin(encryption::get(api))),
+    )
+    .responses(200, "The state", json::<encryption::NodeEncryption>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/encryption/rewrap",
+        "Checks this node's root key, and wraps the data key with the current version of the root \
+         key. A failure is reported in `error`.",
+        Handler::Operators("encryption.rewrap", |api, http| {
+            Box::pin(encryption::rewrap(api, http))
+        }),
+    )
+    .query(&[Text(
+        "force",
+        "If `true`, proceeds even if the previous root key is no longer available",
+    )])
+    .responses(
+        200,
+        "The state after the attempt",
+        json::<encryption::NodeEncryption>(),
+    ),
+    Endpoint::new(
+        Get,
         "/v1/cluster/config",
         "Returns this node's active configuration.",
         Handler::Operators("config.get", |api, _| Box::pin(configuration::get(api))),
@@ -139,7 +171,13 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Adds a region. It joins as a learner, resyncs, and becomes active once it has caught up.",
         Handler::Operators("region.add", |api, http| Box::pin(regions::add(api, http))),
     )
-    .query(&[Text("region", "Name of the new region"), NODES])
+    .query(&[
+        Text("region", "Name of the new region"),
+        NODES,
+        roles::ROLE,
+        roles::PRIMARY,
+        roles::TAKEOVER,
+    ])
     .responses(202, "The region is joining", json::<regions::Regions>()),
     Endpoint::new(
         Get,

@@ -17,7 +17,7 @@ pub(crate) struct Nodes {
     pub(crate) region: String,
     /// Target number of voters per partition.
     pub(crate) replication_factor: usize,
-    /// Number of partitions in the cluster.
+    /// Number of partitions, including those of the region's placements.
     pub(crate) partitions: u16,
     /// Number of partitions that have reached their target membership, as seen by this node. A
     /// membership change is complete when this equals `partitions`.
@@ -26,6 +26,9 @@ pub(crate) struct Nodes {
     pub(crate) nodes: Vec<RegionNode>,
     /// The Raft groups, sorted by partition. Empty in a single-node region.
     pub(crate) groups: Vec<RegionGroup>,
+    /// Placements that have unsettled partitions or are not running on this node; absent if empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) unsettled_placements: Vec<String>,
 }
 
 /// A Raft group, which replicates a range of partitions within a region.
@@ -73,6 +76,11 @@ impl From<NodesView> for Nodes {
             replication_factor: view.replication_factor,
             partitions: view.partitions,
             settled: view.settled,
+            unsettled_placements: view
+                .unsettled_placements
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             nodes: view.nodes.into_iter().map(RegionNode::from).collect(),
             groups: view.groups.into_iter().map(RegionGroup::from).collect(),
         }

@@ -1,6 +1,6 @@
 //! The endpoint that recovers a region from a lost quorum (decision 0067).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -9,7 +9,8 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
 use crate::api::state::ClusterApi;
-use crate::model::consensus::lost_quorum::GroupRecovery;
+use crate::coordinator::node_admin::OtherRegions;
+use crate::model::consensus::lost_quorum::{GroupRecovery, RecoveryPlan};
 use crate::model::ids::NodeId;
 
 /// The plan for recovering a region from the loss of nodes.
@@ -30,6 +31,13 @@ pub(crate) struct Recovery {
     pub(crate) reachable_regions: Vec<String>,
     /// Regions that supply missing changes only once they are reachable.
     pub(crate) unreachable_regions: Vec<String>,
+    /// The plans of the placements that need a recovery, by name, in the format of this plan.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = Object)]
+    pub(crate) placements: BTreeMap<String, Recovery>,
+    /// The reasons why other placements cannot be recovered yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) placement_errors: Vec<String>,
 }
 
 /// The recovery of one Raft group.
@@ -73,15 +81,14 @@ pub(super) async fn recover(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
         ))
     })?;
     let executed = http.query.flag("confirm")?;
-    let plan = api.node_admin.recover(&lost, !executed).await?;
-    let others = api.node_admin.other_regions();
-    let regions = |is_wanted: bool| {
+    let recovery = api.node_admin.recover(&lost, !executed).await?;
+    let regions = |others: &OtherRegions, is_wanted: bool| {
         let selected = others
             .iter()
             .filter(|(_, is_reachable)| *is_reachable == is_wanted);
         selected.map(|(region, _)| region.to_string()).collect()
     };
-    Ok(responses::json(&Recovery {
+    let describe = |plan: RecoveryPlan, others: OtherRegions| Recovery {
         region: api.identity.region.to_string(),
         executed,
         lost: lost.iter().map(ToString::to_string).collect(),
@@ -91,7 +98,17 @@ pub(super) async fn recover(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
             .map(|member| member.node.to_string())
             .collect(),
         groups: plan.groups.into_iter().map(RecoveredGroup::from).collect(),
-        reachable_regions: regions(true),
-        unreachable_regions: regions(false),
+        reachable_regions: regions(&others, true),
+        unreachable_regions: regions(&others, false),
+        placements: BTreeMap::new(),
+        placement_errors: Vec::new(),
+    };
+    let placements = recovery.placements.into_iter();
+    Ok(responses::json(&Recovery {
+        placements: placements
+            .map(|(name, plan, others)| (name.to_string(), describe(plan, others)))
+            .collect(),
+        placement_errors: recovery.failures,
+        ..describe(recovery.plan, api.node_admin.other_regions())
     }))
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
+use super::roles;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
@@ -29,6 +30,8 @@ pub(crate) struct Regions {
     pub(crate) partitions: u16,
     /// The current and former regions, in the order in which they were added.
     pub(crate) regions: Vec<Region>,
+    /// Whether the responding node belongs to a secondary that has taken over writes.
+    pub(crate) taken_over: bool,
 }
 
 /// A current or former region, as observed by the responding node.
@@ -40,6 +43,12 @@ pub(crate) struct Region {
     pub(crate) state: String,
     /// Whether the region counts in global quorums.
     pub(crate) voter: bool,
+    /// `primary`, or `secondary` if the region forwards writes.
+    pub(crate) role: String,
+    /// The primary that a secondary prefers; null if there is no preference.
+    pub(crate) primary: Option<String>,
+    /// Time without a primary after which a secondary executes writes; null if it never does.
+    pub(crate) takeover_after_ms: Option<u64>,
     /// Names of the region's nodes.
     pub(crate) nodes: Vec<String>,
     /// The epoch that the region follows; null if the region is unreachable.
@@ -54,10 +63,14 @@ pub(crate) struct Region {
 
 impl From<RegionView> for Region {
     fn from(view: RegionView) -> Self {
+        let settings = view.entry.secondary.unwrap_or_default();
         Self {
             region: view.entry.id.to_string(),
             state: view.entry.state.to_string(),
             voter: view.entry.state.is_voter(),
+            role: view.entry.secondary.map_or("primary", |_| "secondary").to_owned(),
+            primary: settings.primary.map(|primary| primary.to_string()),
+            takeover_after_ms: settings.takeover_after_ms,
             nodes: view.nodes.iter().map(ToString::to_string).collect(),
             epoch: view.epoch.map(|epoch| epoch.0),
             incarnation: view.incarnation.map(|incarnation| incarnation.0),
@@ -71,6 +84,7 @@ pub(super) async fn describe(api: &ClusterApi) -> Regions {
     let (epoch, regions) = api.region_admin.list().await;
     Regions {
         epoch: epoch.0,
+        taken_over: api.regions.peers.secondary().is_some() && api.regions.peers.takeover.is_active(),
         partitions: api.identity.partitions.get(),
         regions: regions.into_iter().map(Region::from).collect(),
     }
@@ -87,7 +101,12 @@ pub(super) async fn add(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
         .parse()
         .map_err(|error| Problem::invalid(format!("in the query: {error}")))?;
     api.region_admin
-        .add(region, nodes(http)?, deadline(api, http)?)
+        .add(
+            region,
+            nodes(http)?,
+            roles::for_new_region(api, http, region)?,
+            deadline(api, http)?,
+        )
         .await?;
     Ok(responses::json_with_status(
         StatusCode::ACCEPTED,

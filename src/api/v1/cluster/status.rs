@@ -10,7 +10,7 @@ use crate::api::state::ClusterApi;
 use crate::api::v1::cluster::remote_region;
 use crate::health::overview::{self, RegionNodeStatus};
 use crate::health::problems::{HealthProblem, problems};
-use crate::health::status::{RequestTotals, ResyncStatus, StatusView};
+use crate::health::status::{PlacementStatus, RequestTotals, ResyncStatus, StatusView};
 use crate::ports::clock::format_time;
 use crate::ports::link::TrustedCa;
 use crate::ports::store::DiskSpace;
@@ -66,6 +66,9 @@ pub(crate) struct Status {
     leaderless: Vec<Leaderless>,
     /// The other regions.
     peers: Vec<Peer>,
+    /// The placements that this node stores; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    placements: Vec<PlacementStatus>,
 }
 
 /// The tombstones on a node that are waiting to be purged.
@@ -132,6 +135,9 @@ struct Peer {
     /// `up`, `down`, `paused`, `quarantined` (the peer's clock is ahead) or `resync` (required log
     /// entries have been truncated).
     link: &'static str,
+    /// The hubs on the route to the peer, nearest first; absent if the route is direct or missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    via: Vec<String>,
     /// Round-trip time; null while there is no connection.
     rtt_ms: Option<f64>,
     /// Replication lag behind the peer, in milliseconds; 0 when idle and caught up.
@@ -160,6 +166,7 @@ impl From<StatusView> for Status {
             disk: view.disk,
             resync: view.resync,
             requests: view.requests,
+            placements: view.placements,
             cluster: view.cluster.to_string(),
             region: view.region.to_string(),
             incarnation: view.incarnation,
@@ -232,6 +239,7 @@ impl From<PeerView> for Peer {
             region: view.region.to_string(),
             state: view.state.name(),
             link: view.link.name(),
+            via: view.via.iter().map(ToString::to_string).collect(),
             rtt_ms: view.rtt_ms,
             lag_ms: view.lag_ms,
             behind_changes: view.behind_changes,

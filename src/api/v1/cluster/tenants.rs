@@ -21,7 +21,8 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult
     let (admin, access) = (&http.caller.grant, &api.security.access);
     let mut tenants = BTreeSet::from_iter(admin.tenant);
     if admin.tenant.is_none() {
-        let namespaces = api.inspector.namespaces(&api.admitter.admit_unlimited()?).await?;
+        let mut namespaces = api.inspector.namespaces(&api.admitter.admit_unlimited()?).await?;
+        namespaces.extend(api.namespaces.bindings.all().into_iter().map(|(name, _)| name));
         tenants.extend(
             namespaces
                 .iter()

@@ -21,6 +21,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, Namespace, PartitionId, RegionId, ReplicaId};
 use crate::model::object::{ChunkId, ObjectBytes, ObjectValue, ObjectVersion};
 use crate::model::record::Version;
+use crate::model::rows::bounded::BoundedDelta;
 use crate::model::vector::Dot;
 use crate::ports::clock::format_wall_time;
 use crate::wire::{agreement, audit_head};
@@ -170,6 +171,15 @@ fn describe(delta: &Delta) -> Option<(&'static str, Value)> {
             ObjectValue::Version(_) | ObjectValue::Tombstone { .. } => ("delete", json!({})),
         },
         Delta::ObjectRemove { part } => ("delete", json!({"part": part})),
+        Delta::Bounded(delta) => match **delta {
+            BoundedDelta::Create { rights, floor } => (
+                "put",
+                json!({"value": floor.saturating_add_unsigned(rights), "floor": floor}),
+            ),
+            BoundedDelta::Update { added: 0, .. } => return None,
+            BoundedDelta::Update { added, .. } => ("add", json!({"add": i64::try_from(added).ok()})),
+            BoundedDelta::Remove(_) => ("delete", json!({})),
+        },
         // A completed upload appears as an object.
         Delta::UploadPut { .. } | Delta::UploadRemove { .. } | Delta::Purge(_) | Delta::CounterFold(_) => {
             return None;
@@ -212,6 +222,7 @@ fn object(version: &ObjectVersion) -> Value {
     });
     let ids: Vec<String> = version.chunks().iter().map(ToString::to_string).collect();
     match &version.bytes {
+        _ if version.encryption.envelope().is_some() => fields["encrypted"] = json!(true),
         ObjectBytes::Inline(bytes) => fields["value_base64"] = json!(STANDARD.encode(bytes)),
         ObjectBytes::Chunks(_) => fields["chunks"] = json!(ids),
         ObjectBytes::Manifests(_) => fields["manifests"] = json!(ids),

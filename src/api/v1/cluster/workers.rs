@@ -24,6 +24,6 @@ pub(super) async fn list(api: &ClusterApi) -> HttpResult {
     Ok(responses::json(&Workers {
         region: api.identity.region.to_string(),
         node: api.identity.node.to_string(),
-        workers: api.workers.snapshot(),
+        workers: api.inspector.status.workers(),
     }))
 }

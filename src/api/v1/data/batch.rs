@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use crate::api::endpoints::{Endpoint, Handler, Verb, json};
+use crate::api::endpoints::{Endpoint, Handler, RECLAIM, Verb, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::data::operation_input::{BuildOperation, OperationInput, check_parsed, expiration};
@@ -20,7 +20,7 @@ use crate::api::{body, headers, responses};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
-use crate::model::placement::{are_colocated, hashed_part};
+use crate::model::partitioning::{are_colocated, hashed_part};
 use crate::model::record::RecordType;
 use crate::model::request::{Applied, Operation, Precondition, Transaction, WriteEffect, WriteRequest};
 
@@ -122,7 +122,7 @@ impl OperationEffect {
     pub(super) fn new(operation: &Operation, effect: &WriteEffect) -> Self {
         let mut result = Self::default();
         match (effect, operation) {
-            (WriteEffect::Counter { value }, Operation::AddCounter { .. }) => {
+            (WriteEffect::Counter { value }, Operation::AddCounter { .. } | Operation::Bounded(_)) => {
                 (result.value, result.value_text) = (Some(*value), text_if_large(*value));
             }
             (WriteEffect::Parts { added, removed }, Operation::UpdateSet { .. }) => {
@@ -263,7 +263,9 @@ fn parse_write(
 fn operations() -> impl Iterator<Item = (RecordType, &'static str, BuildOperation)> {
     let endpoints = data::ENDPOINTS.iter().copied().flatten();
     endpoints.filter_map(|endpoint| match endpoint.handler {
-        Handler::Write(record_type, op, build) if !op.is_empty() => Some((record_type, op, build)),
+        Handler::Write(record_type, op, build) if !matches!(op, "" | RECLAIM) => {
+            Some((record_type, op, build))
+        }
         _ => None,
     })
 }

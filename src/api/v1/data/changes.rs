@@ -25,7 +25,15 @@ use crate::model::record::RecordType;
 use crate::ports::clock::Clock as _;
 use crate::wire::consumer::ConsumerId;
 
-const TYPES: &[&str] = &["register", "counter", "set", "map", "flag", "object"];
+const TYPES: &[&str] = &[
+    "register",
+    "counter",
+    "set",
+    "map",
+    "flag",
+    "bounded_counter",
+    "object",
+];
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[

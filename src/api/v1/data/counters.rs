@@ -54,10 +54,10 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
 /// An addition to a counter.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Addition {
+pub(super) struct Addition {
     /// Amount to add. Use a negative value to subtract.
     #[schema(example = -3)]
-    add: i64,
+    pub(super) add: i64,
 }
 
 /// A counter.

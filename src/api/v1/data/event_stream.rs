@@ -253,9 +253,11 @@ impl EventStream {
             .unwrap_or_default();
         for event in &events {
             if self.subscriber.may_read(&grant, event)? {
-                self.options
-                    .format
-                    .append(&mut output, None, &Change::new(event, namespace));
+                self.options.format.append(
+                    &mut output,
+                    None,
+                    &Change::new(event, namespace, self.feed.feeds.placement),
+                );
             }
         }
         Ok(admission.count_response(output.into())?)

@@ -54,6 +54,7 @@ pub(super) fn request_idempotency(
             key: key.clone(),
         },
         fingerprint: Fingerprint::from_parts(&parts),
+        pin_to: None,
     })
 }
 

@@ -5,6 +5,7 @@
 //! a module with its endpoints and type-specific logic.
 
 mod batch;
+mod bounded_counters;
 pub(crate) mod changes;
 mod counters;
 pub(in crate::api) mod data_headers;
@@ -13,8 +14,10 @@ mod flags;
 mod idempotency;
 mod json_fields;
 pub(in crate::api) mod maps;
+pub(crate) mod merging;
 mod namespaces;
 mod operation_input;
+mod placed;
 mod preconditions;
 mod registers;
 mod request;
@@ -58,19 +61,21 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
 use crate::api::state::DataApi;
+use crate::model::request::Precondition;
 use write_only::WriteOnly;
 
 pub(in crate::api) use operation_input::BuildOperation;
 pub(in crate::api) use response::{RenderRead, token_header};
 
 /// All data endpoints, with the most frequently used first.
-pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 9] = [
+pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 10] = [
     registers::ENDPOINTS,
     counters::ENDPOINTS,
     sets::ENDPOINTS,
     maps::ENDPOINTS,
     flags::ENDPOINTS,
     batch::ENDPOINTS,
+    bounded_counters::ENDPOINTS,
     namespaces::ENDPOINTS,
     changes::ENDPOINTS,
     search::ENDPOINTS,
@@ -98,14 +103,32 @@ pub(crate) async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut Req
             handle(api, http).await?
         }
         _ => {
-            let (mut request, conditions) = request::read(api, http, body, &admission).await?;
+            let (mut request, mut conditions) = request::read(api, http, body, &admission).await?;
+            let wants_siblings = http.query.flag("siblings")?;
             let write_only = WriteOnly::restrict(api, http, &mut request)?;
             let response = api.executor.execute(&request, &admission).await;
             if let Some(level) = response.level {
                 // Cannot fail, because the level is set only once per request.
                 let _ = http.level.set(level);
             }
-            response::render(api, http, &request, &conditions, write_only, response)
+            let merged = match merging::candidate(&response).filter(|_| !wants_siblings) {
+                // Boxed to keep the futures of other requests small.
+                Some(row) => Box::pin(merging::merge(api, &request, row, &admission)).await?,
+                None => None,
+            };
+            if merged.is_some() {
+                // A new handler changes the value but not the entity tag, so 304 could be wrong.
+                conditions.none_matches = Precondition::None;
+            }
+            response::render(
+                api,
+                http,
+                &request,
+                &conditions,
+                write_only,
+                merged.as_deref(),
+                response,
+            )
         }
     };
     if http.verb.writes() {

@@ -4,6 +4,7 @@
 //! be read and fixed even if this version of Atoll does not support its default level.
 
 use std::num::NonZeroU32;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -23,20 +24,23 @@ use crate::api::responses;
 use crate::api::state::DataApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::v1::data::idempotency::request_idempotency;
+use crate::api::v1::data::placed::{self, Inventory};
 use crate::api::v1::data::response::token_header;
 use crate::catalog::authorizer::PolicyBudget;
+use crate::model::binding::location_name;
 use crate::model::bucket::BucketChange;
 use crate::model::change::ConflictPolicy;
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
+use crate::model::merge::MergeHandler;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
 use crate::model::policy::{AccessRequest, Permission};
 use crate::model::rate_limit::RateLimit;
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
-use crate::model::session::Consistency;
-use crate::model::usage::{NamespaceUsage, Quota, Usage};
+use crate::model::session::{Consistency, SessionToken};
+use crate::model::usage::{Quota, Usage};
 use crate::wire::namespace;
 
 /// Maximum time to wait for usage statistics when reading a namespace's configuration. The
@@ -49,8 +53,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "/v1/data/{namespace}",
         "Configures a namespace.\n\nOmitted settings are left unchanged, and null resets a \
          setting to its default. The configuration replicates to all regions.\n\n`acme/` \
-         (`acme%2F` in paths) refers to the whole tenant `acme` and supports only quotas, `rate` \
-         and `burst`. The tenant's own access keys can read these settings as `/` but cannot \
+         (`acme%2F` in paths) refers to the whole tenant `acme` and supports only quotas, `rate`, \
+         `burst` and `placements`. The tenant's own access keys can read these settings as `/` but cannot \
          change them.",
         Handler::Namespaces("namespace.configure", |api, http| Box::pin(put(api, http))),
     )
@@ -121,6 +125,12 @@ struct NamespaceSettings {
     /// Whether the bucket can be searched. Omitted if the namespace is not a bucket.
     #[serde(skip_serializing_if = "Option::is_none")]
     search_index: Option<bool>,
+    /// The placement that stores the namespace. Omitted if all regions store it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    placement: Option<String>,
+    /// The placements that a tenant may use, with the default first. Omitted if unrestricted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    placements: Option<Vec<String>>,
     #[serde(flatten)]
     quota: QuotaUse,
 }
@@ -210,6 +220,15 @@ struct NamespaceSettingsChange {
     #[schema(value_type = Option<bool>)]
     #[serde(deserialize_with = "double_option")]
     search_index: Option<Option<bool>>,
+    /// The placement that stores the namespace, or `global` for all regions. Can change only while
+    /// the namespace has no data and no bucket. Earlier settings do not move. Null is ignored.
+    #[schema(example = "eu")]
+    placement: Option<String>,
+    /// Restricts a tenant to these placements, which may include `global`. The first is the default
+    /// for new namespaces and buckets. Null removes the restriction.
+    #[schema(value_type = Option<Vec<String>>)]
+    #[serde(deserialize_with = "double_option")]
+    placements: Option<Option<Vec<String>>>,
     /// Moves the home region even if the old one is lost. The new home region will not see `strong`
     /// writes that were acknowledged but not yet replicated. Also changes `conflict_policy` without
     /// waiting for unreachable regions.
@@ -217,14 +236,19 @@ struct NamespaceSettingsChange {
 }
 
 impl NamespaceSettings {
-    fn new(configuration: NamespaceConfiguration, usage: Option<Usage>) -> Self {
-        let conflict_policy = match configuration.conflict_policy {
-            ConflictPolicy::Lww => "lww",
-            ConflictPolicy::Siblings => "siblings",
-            ConflictPolicy::Custom => "custom",
-        };
+    fn new(
+        api: &DataApi,
+        name: &Namespace,
+        configuration: NamespaceConfiguration,
+        usage: Option<Usage>,
+    ) -> Self {
+        let catalog = &api.executor.scope.global_namespaces;
+        let allowed = catalog.bindings.allowed(name);
+        let names = allowed.iter().map(|location| location_name(location).to_owned());
         Self {
-            conflict_policy: conflict_policy.to_owned(),
+            placement: catalog.binding(name).location().map(|name| name.to_string()),
+            placements: (name.is_whole_tenant() && !allowed.is_empty()).then(|| names.collect()),
+            conflict_policy: namespace::format_policy(&configuration),
             search_index: configuration.search_index(),
             home_region: configuration.home_region.map(|region| region.to_string()),
             mode: configuration
@@ -243,9 +267,10 @@ impl TryFrom<NamespaceSettingsChange> for NamespaceChange {
 
     fn try_from(change: NamespaceSettingsChange) -> Result<Self, Problem> {
         let defaults = NamespaceConfiguration::default();
-        let conflict_policy = change
+        let policy = change
             .conflict_policy
-            .map(|name| name.map_or(Ok(defaults.conflict_policy), |name| parse_conflict_policy(&name)));
+            .map(|name| parse_conflict_policy(name.as_deref().unwrap_or("lww")));
+        let (conflict_policy, merge_handler) = policy.transpose()?.unzip();
         let home_region = change
             .home_region
             .map(|name| name.map(|name| name.parse::<RegionId>()).transpose())
@@ -275,9 +300,11 @@ impl TryFrom<NamespaceSettingsChange> for NamespaceChange {
         let burst = change.burst.map_or(0, NonZeroU32::get);
         let limit = |rate: Option<NonZeroU32>| RateLimit::new(rate?.get(), burst);
         Ok(Self {
-            conflict_policy: conflict_policy.transpose()?,
+            conflict_policy,
+            merge_handler: merge_handler.flatten(),
             claims_global_name: false,
             is_drop: false,
+            binding: None,
             home_region,
             writes_at_home,
             default_consistency,
@@ -305,6 +332,10 @@ struct NamespaceNames {
     #[schema(example = "https://atoll.example.org:9101")]
     #[serde(skip_serializing_if = "Option::is_none")]
     s3: Option<String>,
+    /// Placements that did not respond. Their namespaces are listed without usage, and are missing
+    /// from tenant totals. Omitted if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unreachable_placements: Option<Vec<String>>,
 }
 
 /// Quota and usage of a namespace.
@@ -312,14 +343,23 @@ struct NamespaceNames {
 struct NamespaceUse {
     /// Namespace name.
     namespace: String,
+    /// The placement that stores the namespace. Omitted if all regions store it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    placement: Option<String>,
     #[serde(flatten)]
     quota: QuotaUse,
 }
 
 async fn put(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let data_headers = parse_headers(api, http)?;
-    let change: NamespaceSettingsChange = body::parse_object(http.body)?;
+    let mut change: NamespaceSettingsChange = body::parse_object(http.body)?;
+    let (placement, placements) = (change.placement.take(), change.placements.take());
     let request = change_request(api, http, &data_headers, change.try_into()?)?;
+    let location = Box::pin(placed::assign(api, &request, placement, placements)).await?;
+    if location != api.executor.scope.name() {
+        let result = api.executor.placements.execute(location, &request).await?;
+        return Ok(render(api, http, &data_headers, &request, result, &request.session).await?);
+    }
     Ok(execute(api, http, &data_headers, &request).await)
 }
 
@@ -336,7 +376,9 @@ async fn delete(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
         && let Action::Configure(_, idempotency) = &request.action
         && !api.settings_store.is_retry(idempotency.as_ref()).await?
     {
+        api.executor.namespaces.check_no_object_lock(&request.namespace)?;
         api.access_keys.revoke_tenant(tenant).await?;
+        api.executor.placements.drop_tenant(&request).await?;
     }
     Ok(execute(api, http, &data_headers, &request).await)
 }
@@ -381,35 +423,47 @@ async fn execute(
     request: &Request,
 ) -> Response<Body> {
     let response = api.executor.execute(request, &http.admission()).await;
-    let mut usage = None;
-    if let Action::Read(Query::Configuration(namespace)) = &request.action {
-        let admission = http.admission();
-        let gathering = api.executor.subrequests(&admission).usage(namespace);
-        let result = timeout(USAGE_TIMEOUT, gathering).await;
-        usage = result.ok().and_then(Result::ok);
-    }
-    let rendered = response.result.and_then(|output| {
-        let mut rendered = match output.value {
-            QueryResult::Configuration(_) if http.verb == Delete => responses::no_content(),
-            QueryResult::Configuration(_)
-                if !request.is_read() && !may_read(api, http, &request.namespace) =>
-            {
-                responses::json(&serde_json::Map::new())
-            }
-            QueryResult::Configuration(configuration) => {
-                responses::json(&NamespaceSettings::new(configuration, usage))
-            }
-            QueryResult::Namespaces(found) => responses::json(&visible_namespaces(api, http, &found)?),
-            _ => return Err(RegionError::unexpected()),
-        };
-        let level = data_headers.level.unwrap_or(Consistency::LocalQuorum);
-        let headers = rendered.headers_mut();
-        headers.insert(&ATOLL_CONSISTENCY, HeaderValue::from_static(level.name()));
-        headers.insert(&ATOLL_SESSION, token_header(&api.sessions, &output.session));
-        Ok(rendered)
-    });
+    let rendered = match response.result {
+        Ok(output) => render(api, http, data_headers, request, output.value, &output.session).await,
+        Err(error) => Err(error),
+    };
     let rendered = rendered.unwrap_or_else(|error| Problem::from(error).into_response());
     responses::with_region(api.identity.region, response.region, rendered)
+}
+
+async fn render(
+    api: &DataApi,
+    http: &HttpRequest<'_>,
+    data_headers: &DataHeaders,
+    request: &Request,
+    result: QueryResult,
+    session: &SessionToken,
+) -> Result<Response<Body>, RegionError> {
+    let (namespace, mut usage) = (&request.namespace, None);
+    if let Action::Read(Query::Configuration(_)) = &request.action {
+        let admission = http.admission();
+        let gathering = Box::pin(placed::usage(api, namespace, &admission));
+        usage = timeout(USAGE_TIMEOUT, gathering).await.ok().flatten();
+    }
+    let mut rendered = match result {
+        QueryResult::Configuration(_) if http.verb == Delete => responses::no_content(),
+        QueryResult::Configuration(_) if !request.is_read() && !may_read(api, http, namespace) => {
+            responses::json(&serde_json::Map::new())
+        }
+        QueryResult::Configuration(configuration) => {
+            responses::json(&NamespaceSettings::new(api, namespace, configuration, usage))
+        }
+        QueryResult::Namespaces(found) => {
+            let inventory = Box::pin(Inventory::gather(api, http.caller.grant.tenant, found)).await;
+            responses::json(&visible_namespaces(api, http, &inventory)?)
+        }
+        _ => return Err(RegionError::unexpected()),
+    };
+    let level = data_headers.level.unwrap_or(Consistency::LocalQuorum);
+    let headers = rendered.headers_mut();
+    headers.insert(&ATOLL_CONSISTENCY, HeaderValue::from_static(level.name()));
+    headers.insert(&ATOLL_SESSION, token_header(&api.sessions, http.headers, session));
+    Ok(rendered)
 }
 
 /// Whether the caller's policy, if there is one, allows reading the settings of `namespace`.
@@ -422,10 +476,10 @@ fn may_read(api: &DataApi, http: &HttpRequest<'_>, namespace: &Namespace) -> boo
 fn visible_namespaces(
     api: &DataApi,
     http: &HttpRequest<'_>,
-    found: &NamespaceUsage,
+    inventory: &Inventory,
 ) -> Result<NamespaceNames, RegionError> {
     let caller = http.caller;
-    let visible = found.iter();
+    let visible = inventory.usage.iter();
     let visible =
         visible.filter(|(namespace, _)| !namespace.is_system() && caller.grant.name_of(namespace).is_some());
     let found: Vec<_> = match http.context {
@@ -450,18 +504,30 @@ fn visible_namespaces(
     };
     // Omit unconfigured namespaces that contain only tombstones.
     let found = found.into_iter().filter(|(namespace, usage)| {
-        usage.has_data() || usage.footprint == 0 || api.namespaces.is_configured(namespace)
+        usage.has_data()
+            || usage.footprint == 0
+            || api.namespaces.is_configured(namespace)
+            || api.namespaces.binding(namespace).location().is_some()
     });
     let usage = found.filter_map(|(namespace, usage)| {
         let name = http.caller.grant.name_of(namespace)?;
+        let placement = api.namespaces.binding(namespace).location();
+        let quota = match placement {
+            Some(_) => inventory.summaries.get(namespace).map(|summary| summary.quota),
+            None => Some(api.namespaces.get(namespace).quota),
+        };
+        let is_known = placement.is_none_or(|name| !inventory.unreachable.contains(&name));
         Some(NamespaceUse {
+            placement: placement.map(|name| name.to_string()),
             namespace: name.to_owned(),
-            quota: QuotaUse::new(api.namespaces.get(namespace).quota, Some(*usage)),
+            quota: QuotaUse::new(quota.unwrap_or_default(), is_known.then_some(*usage)),
         })
     });
     let usage: Vec<NamespaceUse> = usage.collect();
     let names = usage.iter().map(|entry| &entry.namespace);
+    let unreachable = inventory.unreachable.iter().map(ToString::to_string);
     Ok(NamespaceNames {
+        unreachable_placements: (!inventory.unreachable.is_empty()).then(|| unreachable.collect()),
         namespaces: names.filter(|name| !name.ends_with('/')).cloned().collect(),
         usage,
         s3: api.settings.s3_url.clone(),
@@ -474,17 +540,10 @@ fn parse_headers(api: &DataApi, http: &HttpRequest<'_>) -> Result<DataHeaders, P
     Ok(data_headers)
 }
 
-fn parse_conflict_policy(name: &str) -> Result<ConflictPolicy, Problem> {
-    match name {
-        "lww" => Ok(ConflictPolicy::Lww),
-        "siblings" => Ok(ConflictPolicy::Siblings),
-        _ => Err(Problem::invalid(match name.strip_prefix("custom:") {
-            Some(handler) => format!(
-                "in the body, conflict_policy: no handler named {handler:?} is registered; use lww or siblings"
-            ),
-            None => format!(
-                "in the body, conflict_policy is {name:?}: use lww, siblings, or custom: and the name of a registered handler"
-            ),
-        })),
-    }
+fn parse_conflict_policy(name: &str) -> Result<(ConflictPolicy, Option<Arc<MergeHandler>>), Problem> {
+    namespace::parse_policy(name).ok_or_else(|| {
+        Problem::invalid(format!(
+            "in the body, conflict_policy is {name:?}: use lww, siblings, or custom: and a name from `atoll handler list`"
+        ))
+    })
 }

@@ -87,6 +87,11 @@ pub(super) fn expiration(
             "a delete does not accept ttl_seconds: remove the field",
         ));
     }
+    if let Operation::Bounded(_) = operation {
+        return Err(Problem::invalid(
+            "a bounded counter cannot expire: remove ttl_seconds",
+        ));
+    }
     // A TTL of zero would be equivalent to a delete.
     if seconds == 0 || seconds > limits::TTL_SECONDS_MAX {
         return Err(Problem::invalid(format!(

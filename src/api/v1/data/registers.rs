@@ -12,7 +12,7 @@ use crate::api::endpoints::Parameter::{Number, Text};
 use crate::api::endpoints::Verb::{Delete, Get, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::errors;
-use crate::api::headers::{self, ATOLL_CONTEXT, ATOLL_EXPIRES_AT};
+use crate::api::headers::{self, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_MERGED_BY};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
 use crate::api::v1::data::operation_input::OperationInput;
@@ -66,9 +66,15 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Get,
         KEY,
         "Reads a register.\n\nIf concurrent writes left several versions (`siblings` policy), \
-         returns all of them along with a context for the write that resolves the conflict.",
+         returns all of them along with a context for the write that resolves the conflict. Under a \
+         `custom:` policy, returns the merged value with that context, unless the handler fails.",
         Handler::Read(Register, render),
     )
+    .query(&[Parameter::Choice(
+        "siblings",
+        "Returns concurrent versions without running the merge handler",
+        &["true", "false"],
+    )])
     .responses(200, "The value", Content::Other(DEFAULT_CONTENT_TYPE))
     .responses(300, "Several versions are in conflict", json::<Siblings>()),
     Endpoint::new(
@@ -182,10 +188,21 @@ fn render(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
             None => problem,
         });
     };
-    let rendered = if visible.len() > 1 {
-        responses::json_with_status(StatusCode::MULTIPLE_CHOICES, &Siblings::from_row(&row, &visible))
-    } else {
-        value(content)
+    let conflict = |error| {
+        responses::json_with_status(
+            StatusCode::MULTIPLE_CHOICES,
+            &Siblings::from_row(&row, &visible, error),
+        )
+    };
+    let rendered = match read.merged.map(|merged| (&merged.handler, &merged.result)) {
+        Some((handler, Ok(merged))) => {
+            let mut response = value(merged);
+            response.headers_mut().insert(&ATOLL_MERGED_BY, handler.clone());
+            response
+        }
+        Some((_, Err(error))) => conflict(Some(error.clone())),
+        None if visible.len() > 1 => conflict(None),
+        None => value(content),
     };
     let tag = row.entity_tag(now);
     let mut response = read.respond(tag.as_deref(), Some(version.version()), rendered)?;

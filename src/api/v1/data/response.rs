@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::body::Body;
-use axum::http::{HeaderValue, Response, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -12,12 +12,13 @@ use utoipa::ToSchema;
 use crate::api::endpoints::{Endpoint, Handler, KEYS, Verb, json};
 use crate::api::headers::{
     ATOLL_CONSISTENCY, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_LEADER, ATOLL_SESSION, ATOLL_STALENESS_MS,
-    ATOLL_VERSION, IDEMPOTENT_REPLAYED,
+    ATOLL_VERSION, IDEMPOTENT_REPLAYED, continue_session,
 };
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::state::DataApi;
 use crate::api::v1::data::batch::{self, OperationEffect};
+use crate::api::v1::data::merging::Merged;
 use crate::api::v1::data::preconditions::{self, ReadConditions};
 use crate::api::v1::data::siblings;
 use crate::api::v1::data::write_only::WriteOnly;
@@ -25,6 +26,7 @@ use crate::api::{errors, responses};
 use crate::coordinator;
 use crate::coordinator::sessions::Sessions;
 use crate::model::change::ConflictPolicy;
+use crate::model::errors::{Committed, RegionError};
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::SubKey;
@@ -44,8 +46,16 @@ pub(super) fn render(
     request: &Request,
     conditions: &ReadConditions,
     write_only: Option<WriteOnly>,
+    merged: Option<&Merged>,
     mut response: coordinator::response::Response,
 ) -> Response<Body> {
+    if let Err(RegionError::TimedOut {
+        committed: Committed::Locally { session, .. },
+        ..
+    }) = &mut response.result
+    {
+        continue_session(&api.sessions, http.headers, session);
+    }
     if let Some(write_only) = write_only {
         write_only.redact(&mut response);
     }
@@ -64,6 +74,7 @@ pub(super) fn render(
                 request,
                 conditions,
                 policy: output.policy,
+                merged,
             };
             let rendered = render_result(http, &read, write_only, output.value);
             let problem = |problem| preconditions::with_weak_tag_hint(problem, http.headers).into_response();
@@ -71,7 +82,10 @@ pub(super) fn render(
             let status = response.status();
             let headers = response.headers_mut();
             if !write_only.is_some_and(|write_only| write_only.hides_version) {
-                headers.insert(&ATOLL_SESSION, token_header(&api.sessions, &output.session));
+                headers.insert(
+                    &ATOLL_SESSION,
+                    token_header(&api.sessions, http.headers, &output.session),
+                );
             }
             if let Some(ms) = output.staleness_ms {
                 headers.insert(&ATOLL_STALENESS_MS, HeaderValue::from(ms));
@@ -136,9 +150,11 @@ pub(super) fn expiration_texts(expirations: &BTreeMap<String, WallTime>) -> BTre
         .collect()
 }
 
-/// Encodes a session token as a header value.
-pub(crate) fn token_header(sessions: &Sessions, token: &SessionToken) -> HeaderValue {
-    HeaderValue::try_from(sessions.encode_session(token)).expect("base64 is visible ASCII")
+/// Encodes a session token as a header value, together with the request's sessions in other engines.
+pub(crate) fn token_header(sessions: &Sessions, request: &HeaderMap, token: &SessionToken) -> HeaderValue {
+    let mut text = sessions.encode_session(token);
+    continue_session(sessions, request, &mut text);
+    HeaderValue::try_from(text).expect("base64 is visible ASCII")
 }
 
 /// Renders the result of a write.
@@ -200,12 +216,15 @@ pub(crate) struct ReadContext<'a> {
     conditions: &'a ReadConditions,
     /// The namespace's conflict policy.
     pub(crate) policy: ConflictPolicy,
+    /// The outcome of the merge handler, if it ran.
+    pub(super) merged: Option<&'a Merged>,
 }
 
 impl ReadContext<'_> {
     /// Returns the current time, used to hide expired values.
     pub(crate) fn now(&self) -> WallTime {
-        self.api.clock.now()
+        self.merged
+            .map_or_else(|| self.api.clock.now(), |merged| merged.now)
     }
 
     /// Adds a row's entity tag and version to its response, or returns 304 if `If-None-Match`

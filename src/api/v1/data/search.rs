@@ -138,7 +138,10 @@ async fn handle(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
             Problem::unavailable("the search did not finish in time: add a prefix or raise Atoll-Timeout-Ms")
         })?;
     };
-    headers.insert(&ATOLL_SESSION, token_header(&api.sessions, &session));
+    headers.insert(
+        &ATOLL_SESSION,
+        token_header(&api.sessions, http.headers, &session),
+    );
     let mut response = responses::json(&collector.results);
     response.headers_mut().extend(headers);
     Ok(responses::with_region(api.identity.region, region, response))

@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::api::v1::data::merging::HandlerFailure;
 use crate::model::change::Content;
 use crate::model::limits;
 use crate::model::record::Version;
@@ -28,6 +29,9 @@ pub(crate) struct Siblings {
     context: String,
     /// The conflicting versions, highest first.
     siblings: Vec<Sibling>,
+    /// Present if the namespace's merge handler failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    merge_error: Option<HandlerFailure>,
 }
 
 /// One of several versions of a register.
@@ -49,8 +53,13 @@ struct Sibling {
 
 impl Siblings {
     /// Builds the response body for the `visible` versions of `row`.
-    pub(crate) fn from_row(row: &RegisterRow, visible: &[(&RegisterVersion, &Content)]) -> Self {
+    pub(crate) fn from_row(
+        row: &RegisterRow,
+        visible: &[(&RegisterVersion, &Content)],
+        merge_error: Option<HandlerFailure>,
+    ) -> Self {
         Self {
+            merge_error,
             context: row_context(row),
             siblings: visible
                 .iter()

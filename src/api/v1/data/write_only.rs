@@ -111,6 +111,11 @@ fn check(writes: &[&WriteRequest]) -> Result<(), Problem> {
                           only `If-None-Match: *` on a register is allowed";
             return Err(Problem::new(Code::Forbidden, detail));
         }
+        if let Operation::Bounded(_) = write.operation {
+            let detail =
+                "changing a bounded counter requires atoll:GetRecord, because a rejection reveals its value";
+            return Err(Problem::new(Code::Forbidden, detail));
+        }
         if let Operation::AddCounter { amount } = write.operation {
             total = total.saturating_add(amount.unsigned_abs());
         }

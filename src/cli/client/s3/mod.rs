@@ -1,6 +1,8 @@
 //! A typed client for the subset of S3 that the CLI uses: buckets, objects and multipart
 //! [`uploads`].
 
+mod lock;
+mod logging;
 mod uploads;
 mod xml;
 
@@ -24,9 +26,9 @@ use crate::cli::client::credentials;
 use crate::cli::client::options::{BearerKey, RequestOptions};
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::limits;
-use crate::model::ids::RegionId;
 use xml::{Buckets, ErrorDocument, Versioning};
 
+pub(crate) use logging::Logging;
 pub(crate) use xml::{Bucket, ObjectsPage, Part};
 
 /// Checksum header sent with all uploads. CRC-64/NVME is also the S3 default.
@@ -121,11 +123,10 @@ impl S3Client {
         Ok(listing.buckets.bucket)
     }
 
-    /// Creates a bucket. `home` is the region that executes conditional writes, and defaults to the
-    /// region that receives this request.
-    pub(crate) async fn create_bucket(&self, name: &str, home: Option<RegionId>) -> Result<(), ClientError> {
+    /// Creates a bucket. `location` is a placement, or the region that executes conditional writes.
+    pub(crate) async fn create_bucket(&self, name: &str, location: Option<&str>) -> Result<(), ClientError> {
         let mut request = Request::new(Method::PUT, RequestPath::for_object(name, ""));
-        request.body = home.map_or_else(String::new, xml::location).into();
+        request.body = location.map_or_else(String::new, xml::location).into();
         self.send(request, 0, &|| format!("create bucket {name}")).await?;
         Ok(())
     }

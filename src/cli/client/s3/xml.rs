@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::model::ids::RegionId;
+use crate::model::placement::PlacementName;
 
 /// A page of a listing.
 #[derive(Debug, Deserialize)]
@@ -73,6 +73,9 @@ pub(super) struct BucketList {
 pub(crate) struct Bucket {
     pub(crate) name: String,
     pub(crate) creation_date: Option<String>,
+    /// Filled in from the native API.
+    #[serde(skip_deserializing)]
+    pub(crate) placement: Option<PlacementName>,
 }
 
 /// The versioning state of a bucket: `Enabled`, `Suspended`, or `None` if never configured.
@@ -150,9 +153,9 @@ pub(super) fn completion(parts: &[Part]) -> String {
 }
 
 /// Builds a `CreateBucket` body that sets the home region.
-pub(super) fn location(region: RegionId) -> String {
+pub(super) fn location(name: &str) -> String {
     format!(
-        "<CreateBucketConfiguration><LocationConstraint>{region}</LocationConstraint></CreateBucketConfiguration>"
+        "<CreateBucketConfiguration><LocationConstraint>{name}</LocationConstraint></CreateBucketConfiguration>"
     )
 }
 

@@ -2,7 +2,15 @@
 
 from ._client import AsyncClient, Client, Namespace
 from ._config import Config, Consistency
-from ._errors import AtollError, ConnectionLost, OutcomeUnknown, PreconditionFailed, Rejected, Unreachable
+from ._errors import (
+    AtollError,
+    ConnectionLost,
+    MergeFailed,
+    OutcomeUnknown,
+    PreconditionFailed,
+    Rejected,
+    Unreachable,
+)
 from ._namespace import AsyncNamespace
 from ._values import (
     Change,
@@ -19,7 +27,7 @@ from ._write import Write
 
 __all__ = [
     "AsyncClient", "AsyncNamespace", "AtollError", "Change", "Checkpoint", "Client", "Config",
-    "ConnectionLost", "Consistency", "ListedKey", "Namespace", "ObjectInfo", "OutcomeUnknown",
+    "ConnectionLost", "Consistency", "ListedKey", "MergeFailed", "Namespace", "ObjectInfo", "OutcomeUnknown",
     "PreconditionFailed", "RecordType", "Register", "Rejected", "Sibling", "Unreachable",
     "Versioned", "Write", "WriteResult",
 ]  # fmt: skip

@@ -59,8 +59,10 @@ class Namespace:
         self._inner = inner
 
     get = _blocking(AsyncNamespace.get)
+    get_siblings = _blocking(AsyncNamespace.get_siblings)
     resolve = _blocking(AsyncNamespace.resolve)
     counter = _blocking(AsyncNamespace.counter)
+    bounded_counter = _blocking(AsyncNamespace.bounded_counter)
     flag = _blocking(AsyncNamespace.flag)
     contains = _blocking(AsyncNamespace.contains)
     field = _blocking(AsyncNamespace.field)
@@ -82,7 +84,7 @@ class BaseClient:
     def __init__(self, endpoints: str | Iterable[str], **config: Unpack[Config]) -> None:
         """Creates a client that connects on first use. `Config` describes the options.
 
-        Each endpoint is the URL of a node, or of a load balancer for a single region. A string can
+        Each endpoint is the URL of a node, a load balancer or a global DNS name. A string can
         contain several endpoints, separated by commas.
         """
         self._executor = Executor(

@@ -1,7 +1,11 @@
 """Retries and failover.
 
-Invariant: once a write that is not repeatable may have run in a region, it is sent to no other
-region, because idempotency keys are local to a region.
+Invariant: once a write that is not repeatable may have run in a region, it runs in no other
+region, because idempotency keys are local to a region. An endpoint can lead to another region at any
+time, so nodes enforce the invariant through `Atoll-Expect-Region`.
+
+A redirect only selects among the configured endpoints. Its URLs are never used, so a response cannot
+direct credentials or data to another server.
 """
 
 import contextlib
@@ -23,6 +27,13 @@ from ._router import Endpoint, Router
 from ._session import Session
 
 T = TypeVar("T")
+
+# Number of region changes that a call follows without backing off.
+REDIRECTS_MAX = 2
+# Limits the backoff to 1.6 s, so that a call resumes soon after a DNS failover.
+BACKOFF_STEPS_MAX = 5
+# Every region rejects this value of `Atoll-Expect-Region`, and reports its name in the response.
+UNKNOWN_REGION = "?"
 
 
 def backoff(failures: int, retry_after: float = 0) -> float:
@@ -53,6 +64,10 @@ class Call(Generic[T]):
     idempotency_key: str | None = None
     is_repeatable: bool = True
     stream: bool = False
+
+    @property
+    def namespace(self) -> str:
+        return self.path.removeprefix("/v1/data/").partition("/")[0]
 
 
 class Executor:
@@ -89,55 +104,72 @@ class Executor:
         """Returns the parsed response and the endpoint that sent it."""
         deadline = time.monotonic() + self.timeout
         failures: Counter[Endpoint] = Counter()
-        endpoint = await self.choose(failures, self.region)
+        endpoint = await self.choose(call, failures, self.region)
         uncertain_region = None
+        required, redirects = self.region, 0
         try:
             while True:
+                names = required, endpoint.region
+                region = next((name for name in names if name and name != endpoint.url), UNKNOWN_REGION)
                 try:
-                    return await self.attempt(call, endpoint), endpoint
+                    return await self.attempt(call, endpoint, region), endpoint
                 except AtollError as error:
                     endpoint.report(error)
-                    if error.may_have_run:
-                        uncertain_region = uncertain_region or endpoint.region
-                    if not error.is_temporary:
+                    has_moved = isinstance(error, Rejected) and error.code == "wrong_region"
+                    if isinstance(error, Rejected) and error.regions:
+                        self.router.set_placement(call.namespace, error.regions)
+                        best = await self.choose(call, failures, required)
+                        has_moved = not best.is_outside(error.regions)
+                    if has_moved and redirects < REDIRECTS_MAX:
+                        redirects += 1
+                        endpoint = await self.choose(call, failures, required)
+                        continue
+                    if error.may_have_run and region != UNKNOWN_REGION:
+                        uncertain_region = uncertain_region or region
+                        required = required if call.is_repeatable else uncertain_region
+                    if not (error.is_temporary or has_moved):
                         raise
                     # A rate limit is no reason to change regions.
                     is_rate_limited = isinstance(error, Rejected) and error.status == 429
                     if not is_rate_limited:
                         failures[endpoint] += 1
-                        pinned = None if call.is_repeatable else uncertain_region
-                        endpoint = await self.choose(failures, pinned or self.region)
+                        endpoint = await self.choose(call, failures, required)
                     delay = (
-                        backoff(failures[endpoint], error.retry_after)
+                        backoff(min(failures[endpoint], BACKOFF_STEPS_MAX), error.retry_after)
                         if failures[endpoint] or is_rate_limited
                         else 0
                     )
                     if time.monotonic() + delay >= deadline:
+                        # The placement may have moved to other regions.
+                        self.router.placements.pop(call.namespace, None)
                         raise
                 await self.io.sleep(delay)
         except Exception as error:
-            # The region stores a failed precondition as the outcome of the idempotency key.
-            if call.idempotency_key and uncertain_region and not isinstance(error, PreconditionFailed):
+            # The region stores these rejections as the outcome of the idempotency key.
+            is_stored = isinstance(error, Rejected) and error.code in ("precondition_failed", "sold_out")
+            if call.idempotency_key and uncertain_region and not is_stored:
                 raise OutcomeUnknown(uncertain_region, call.idempotency_key) from error
             raise
 
-    async def choose(self, failures: Counter[Endpoint], region: str | None) -> Endpoint:
+    async def choose(self, call: Call[T], failures: Counter[Endpoint], region: str | None) -> Endpoint:
         while not self.router.refresh():
             await self.io.sleep(0.005)
-        return self.router.choose(failures, region, self.config.get("preferred_region"))
+        return self.router.choose(call.namespace, failures, region, self.config.get("preferred_region"))
 
-    async def attempt(self, call: Call[T], endpoint: Endpoint) -> T:
+    async def attempt(self, call: Call[T], endpoint: Endpoint, region: str) -> T:
         request = self.io.http.build_request(
             call.method,
             endpoint.url + call.path,
             json=call.body,
-            headers=await self.headers(call, endpoint),
+            headers=await self.headers(call, region),
             timeout=httpx.Timeout(
                 self.stall_timeout if call.stream else self.attempt_timeout, connect=self.attempt_timeout / 2
             ),
         )
         with translated_errors(endpoint):
-            response = await self.io.send(request, call.stream)
+            response = await (self.io.stream(request) if call.stream else self.io.send(request, endpoint))
+            if response.status_code == 421:
+                endpoint.set_region(response.headers.get("atoll-region", endpoint.region))
             # 404 and 412 responses also have a token.
             if token := response.headers.get("atoll-session"):
                 self.session.observe(call.scope, response.headers["atoll-region"], token)
@@ -147,14 +179,17 @@ class Executor:
         kind = PreconditionFailed if response.status_code == 412 else Rejected
         raise kind(response.status_code, response.content, response.headers.get("retry-after", ""))
 
-    async def headers(self, call: Call[T], endpoint: Endpoint) -> dict[str, str]:
+    async def headers(self, call: Call[T], region: str) -> dict[str, str]:
         credentials = self.config.get("credentials")
         provided = credentials() if callable(credentials) else credentials
         token = await provided if inspect.isawaitable(provided) else provided
         headers = {
             "authorization": token and f"Bearer {token.strip()}",
             "idempotency-key": call.idempotency_key,
-            "atoll-session": call.scope and self.session.header(call.scope, endpoint.region),
+            "atoll-session": call.scope and self.session.header(call.scope, region),
+            "atoll-expect-region": (call.scope or self.region) and region,
+            # Each attempt to open a stream resolves the host name again.
+            "connection": "close" if call.stream else None,
             "atoll-consistency": call.scope and self.consistency,
         }
         for name, value in headers.items():

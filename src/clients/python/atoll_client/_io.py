@@ -5,11 +5,15 @@ All logic is written once, as coroutines. The methods of `BlockingIO` block inst
 """
 
 import asyncio
+import threading
 import time
-from collections.abc import AsyncGenerator, Awaitable
-from typing import Any, TypeVar, cast
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Any, Generic, TypeVar, cast
 
 import httpx
+
+from ._router import Endpoint
 
 T = TypeVar("T")
 
@@ -24,12 +28,45 @@ def complete(awaitable: Awaitable[T]) -> T:
     raise TypeError("an asynchronous token provider requires AsyncClient")
 
 
+class Pools(Generic[T]):
+    """One connection pool per endpoint. A replaced pool stays open until its requests complete."""
+
+    def __init__(self, create: Callable[[], T]) -> None:
+        self.create = create
+        self.open: dict[tuple[Endpoint, float], T] = {}
+        self.requests: Counter[T] = Counter()
+        self.lock = threading.Lock()
+
+    def acquire(self, endpoint: Endpoint) -> T:
+        with self.lock:
+            key = endpoint, endpoint.reconnected_at
+            pool = self.open[key] = self.open.get(key) or self.create()
+            self.requests[pool] += 1
+            return pool
+
+    def release(self, pool: T) -> list[T]:
+        """Returns the pools that the caller must close."""
+        with self.lock:
+            self.requests -= Counter([pool])
+            replaced = [(endpoint, at) for endpoint, at in self.open if at != endpoint.reconnected_at]
+            return [self.open.pop(key) for key in replaced if not self.requests[self.open[key]]]
+
+
 class BlockingIO:
     def __init__(self, **options: Any) -> None:
         self.http = httpx.Client(**options)
+        self.pools = Pools(lambda: httpx.Client(**options))
 
-    async def send(self, request: httpx.Request, stream: bool) -> httpx.Response:
-        response = self.http.send(request, stream=stream)
+    async def send(self, request: httpx.Request, endpoint: Endpoint) -> httpx.Response:
+        pool = self.http if self.http.is_closed else self.pools.acquire(endpoint)
+        try:
+            return pool.send(request)
+        finally:
+            for unused in self.pools.release(pool):
+                unused.close()
+
+    async def stream(self, request: httpx.Request) -> httpx.Response:
+        response = self.http.send(request, stream=True)
         if not response.is_success:
             response.read()
         return response
@@ -45,15 +82,25 @@ class BlockingIO:
         time.sleep(seconds)
 
     async def close(self) -> None:
-        self.http.close()
+        for pool in self.http, *self.pools.open.values():
+            pool.close()
 
 
 class AsyncIO:
     def __init__(self, **options: Any) -> None:
         self.http = httpx.AsyncClient(**options)
+        self.pools = Pools(lambda: httpx.AsyncClient(**options))
 
-    async def send(self, request: httpx.Request, stream: bool) -> httpx.Response:
-        response = await self.http.send(request, stream=stream)
+    async def send(self, request: httpx.Request, endpoint: Endpoint) -> httpx.Response:
+        pool = self.http if self.http.is_closed else self.pools.acquire(endpoint)
+        try:
+            return await pool.send(request)
+        finally:
+            for unused in self.pools.release(pool):
+                await unused.aclose()
+
+    async def stream(self, request: httpx.Request) -> httpx.Response:
+        response = await self.http.send(request, stream=True)
         if not response.is_success:
             await response.aread()
         return response
@@ -69,4 +116,5 @@ class AsyncIO:
         await asyncio.sleep(seconds)
 
     async def close(self) -> None:
-        await self.http.aclose()
+        for pool in self.http, *self.pools.open.values():
+            await pool.aclose()

@@ -10,7 +10,7 @@ from urllib.parse import quote, urlencode
 
 import httpx
 
-from ._errors import AtollError, Rejected
+from ._errors import AtollError, MergeFailed, Rejected
 from ._executor import Call, Executor, backoff, translated_errors
 from ._session import LISTING, SEARCH, scope_of
 from ._values import (
@@ -42,15 +42,23 @@ class AsyncNamespace:
         self._name = name
 
     async def get(self, key: str) -> Register | None:
-        """Reads a register. Returns None if it does not exist."""
+        """Reads a register. Returns None if it does not exist.
+
+        Raises:
+            MergeFailed: The namespace's merge handler failed.
+        """
         return await self._read(_register, "registers", key)
+
+    async def get_siblings(self, key: str) -> Register | None:
+        """Reads a register without running the namespace's merge handler."""
+        return await self._read(_register, "registers", key, siblings="true")
 
     async def resolve(self, key: str, merge: Callable[[list[Sibling]], bytes]) -> bytes | None:
         """Reads a register. If it has siblings, replaces them with the result of `merge`.
 
         The merged value has no TTL. Versions that arrive in the meantime remain as siblings.
         """
-        register = await self.get(key)
+        register = await self.get_siblings(key)
         if not register or not register.siblings:
             return register.value if register else None
         merged = merge(register.siblings)
@@ -62,6 +70,10 @@ class AsyncNamespace:
         return await self._executor.run(
             Call("GET", self._path("counters", key), _versioned("value"), self._scope(key))
         )
+
+    async def bounded_counter(self, key: str) -> Versioned[int] | None:
+        """Reads a bounded counter. Returns None if it does not exist."""
+        return await self._read(_versioned("value"), "bounded_counters", key)
 
     async def flag(self, key: str) -> Versioned[bool] | None:
         """Reads a flag. Returns None if it does not exist. The result is truthy only if it is enabled."""
@@ -221,11 +233,11 @@ class AsyncNamespace:
         return f"{path}?{encoded}" if encoded else path
 
     async def _read(
-        self, parse: Callable[[httpx.Response], T], collection: str, key: str, *part: str
+        self, parse: Callable[[httpx.Response], T], collection: str, key: str, *part: str, **query: str
     ) -> T | None:
         try:
             return await self._executor.run(
-                Call("GET", self._path(collection, key, *part), parse, self._scope(key))
+                Call("GET", self._path(collection, key, *part, **query), parse, self._scope(key))
             )
         except Rejected as error:
             if error.code == "not_found":
@@ -262,7 +274,11 @@ def _versioned(field: str | None) -> Callable[[httpx.Response], Versioned[Any]]:
 def _register(response: httpx.Response) -> Register:
     etag, context = response.headers.get("etag", ""), response.headers.get("atoll-context", "")
     if response.status_code != 300:
-        return Register(response.content, response.headers.get("content-type", ""), etag, context, [])
+        content_type = response.headers.get("content-type", "")
+        merged_by = response.headers.get("atoll-merged-by")
+        return Register(response.content, content_type, etag, context, [], merged_by)
+    if error := response.json().get("merge_error"):
+        raise MergeFailed(error["reason"], error["detail"])
     siblings = [
         from_json(Sibling, found, value=base64.b64decode(found["value_base64"]))
         for found in response.json()["siblings"]

@@ -18,6 +18,10 @@ PROBE_TIMEOUT = 2.0
 # Latency advantage that another region needs before the client moves there. Prevents flapping,
 # which would make the client's preconditions race with replication.
 SWITCH_MARGIN = 0.02
+# Minimum age in seconds of a connection pool that is replaced after a failure. Limits handshakes.
+RECONNECT_INTERVAL = 1.0
+# Number of remembered redirects. Limits their memory to about a megabyte.
+PLACEMENTS_MAX = 4096
 
 
 class Endpoint:
@@ -30,11 +34,22 @@ class Endpoint:
         self.is_healthy = self.is_probed = False
         # Lowest observed duration of a probe.
         self.latency = PROBE_TIMEOUT
+        # A new value replaces the connection pool, because established connections ignore DNS changes.
+        self.reconnected_at = -math.inf
+
+    def set_region(self, region: str) -> None:
+        """Records the region to which the endpoint currently leads."""
+        if region != self.region:
+            self.reconnected_at, self.region, self.latency = time.monotonic(), region, PROBE_TIMEOUT
+
+    def is_outside(self, regions: list[str]) -> bool:
+        """Returns whether the endpoint is known to lead to a region outside a placement."""
+        return bool(regions) and self.region not in (self.url, *regions)
 
     def probe(self, tls: ssl.SSLContext) -> None:
         try:
             response = httpx.get(f"{self.url}/health/region", verify=tls, timeout=PROBE_TIMEOUT)
-            self.region = response.headers.get("atoll-region", self.region)
+            self.set_region(response.headers.get("atoll-region", self.region))
             self.latency = min(self.latency, response.elapsed.total_seconds())
             self.is_healthy = response.is_success
         except httpx.HTTPError:
@@ -43,9 +58,12 @@ class Endpoint:
             self.is_probed = True
 
     def report(self, error: AtollError) -> None:
-        """Avoids an endpoint that did not respond until it passes a probe."""
-        if not (isinstance(error, Rejected) and error.code):
+        """Avoids an unresponsive endpoint until it passes a probe, and resolves a failing name again."""
+        code = error.code if isinstance(error, Rejected) else ""
+        if not code:
             self.is_healthy = False
+        if code in ("", "unavailable") and time.monotonic() - self.reconnected_at >= RECONNECT_INTERVAL:
+            self.reconnected_at = time.monotonic()
 
 
 class Router:
@@ -56,6 +74,13 @@ class Router:
         self.tls = tls
         self.current_region = ""
         self.probed_at = -math.inf
+        # The regions of each namespace that has been redirected.
+        self.placements: dict[str, list[str]] = {}
+
+    def set_placement(self, namespace: str, regions: list[str]) -> None:
+        if len(self.placements) >= PLACEMENTS_MAX:
+            self.placements.clear()
+        self.placements[namespace] = regions
 
     def refresh(self) -> bool:
         """Starts probes if they are due. Returns false while the first probes are in flight."""
@@ -66,12 +91,20 @@ class Router:
                 threading.Thread(target=endpoint.probe, args=[self.tls], daemon=True).start()
         return all(endpoint.is_probed for endpoint in self.endpoints) or now - self.probed_at > PROBE_TIMEOUT
 
-    def choose(self, failures: Counter[Endpoint], required: str | None, preferred: str | None) -> Endpoint:
-        """Returns the best endpoint among those with the fewest failures."""
+    def choose(
+        self, namespace: str, failures: Counter[Endpoint], required: str | None, preferred: str | None
+    ) -> Endpoint:
+        """Returns the best endpoint among those with the fewest failures.
+
+        Selects a region outside the namespace's placement only if there is no alternative.
+        """
+        placement = self.placements.get(namespace, [])
+        current = placement[0] if placement else self.current_region
 
         def rank(endpoint: Endpoint) -> tuple[float, ...]:
-            margin = SWITCH_MARGIN * (endpoint.region != self.current_region)
+            margin = SWITCH_MARGIN * (endpoint.region != current)
             return (
+                endpoint.is_outside(placement),
                 failures[endpoint],
                 not endpoint.is_healthy,
                 endpoint.region != preferred,
@@ -82,8 +115,8 @@ class Router:
             endpoint for endpoint in self.endpoints if required in (None, endpoint.region, endpoint.url)
         ]
         if not candidates:
-            raise Unreachable(f"cannot reach {required}: no endpoint has reported this region")
+            raise Unreachable(f"cannot reach {required}: no endpoint currently leads to this region")
         best = min(candidates, key=rank)
-        if not required and not failures:
+        if not required and not placement and not failures:
             self.current_region = best.region
         return best

@@ -4,7 +4,7 @@ import json
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, TypeVar
 
-RecordType = Literal["register", "counter", "set", "map", "flag"]
+RecordType = Literal["register", "counter", "set", "map", "flag", "bounded_counter"]
 
 T = TypeVar("T")
 
@@ -32,7 +32,8 @@ class Register:
         value: The value, or the newest value if the register has siblings.
         etag: Entity tag for `Write.if_match`.
         context: Causal context for `Write.context`. Empty unless the namespace keeps siblings.
-        siblings: All concurrent versions, newest first. Empty if there is no conflict.
+        siblings: All concurrent versions, newest first. Empty if there is no conflict or they were merged.
+        merged_by: The merge handler, if it computed the value. `context` then covers all merged siblings.
     """
 
     value: bytes
@@ -40,6 +41,7 @@ class Register:
     etag: str
     context: str
     siblings: list[Sibling]
+    merged_by: str | None = None
 
     def json(self) -> Any:
         """Parses the value as JSON."""

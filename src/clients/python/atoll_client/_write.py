@@ -35,6 +35,20 @@ class Write:
         return cls(type="counter", op="add", key=key, add=amount)
 
     @classmethod
+    def create_bounded(cls, key: str, value: int, floor: int = 0) -> Self:
+        """Creates a counter that never drops below `floor`. Is rejected with `conflict` if it exists."""
+        return cls(type="bounded_counter", op="create", key=key, value=value, floor=floor)
+
+    @classmethod
+    def add_bounded(cls, key: str, amount: int) -> Self:
+        """Adds to a bounded counter.
+
+        A negative amount is rejected with `sold_out` at the floor, or with `rights_unavailable` if
+        the remaining rights are unreachable or frozen.
+        """
+        return cls(type="bounded_counter", op="add", key=key, add=amount)
+
+    @classmethod
     def add_members(cls, key: str, members: Iterable[str]) -> Self:
         """Adds members to a set."""
         return cls(type="set", op="update", key=key, add=_names(members))
@@ -94,7 +108,7 @@ class Write:
         An increment would count twice, and a precondition could fail because of the write's own
         first attempt.
         """
-        return self.operation["type"] != "counter" and not self.operation.keys() & {
+        return self.operation["type"] not in ("counter", "bounded_counter") and not self.operation.keys() & {
             "if_match",
             "if_none_match",
         }

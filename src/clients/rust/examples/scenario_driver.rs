@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use atoll_client::RecordKind::{Counters, Flags, Maps, Registers, Sets};
+use atoll_client::RecordKind::{BoundedCounters, Counters, Flags, Maps, Registers, Sets};
 use atoll_client::{
     Client, ClientError, Config, Credentials, Event, Namespace, RecordKind, Sibling, Start, Stream,
     WatchOptions, Write,
@@ -51,6 +51,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             }) => {
                 json!({ "code": "outcome_unknown", "region": region, "key": idempotency_key })
             }
+            Err(ClientError::MergeFailed { reason, .. }) => json!({ "code": reason }),
             Err(ClientError::Path(_) | ClientError::Setup(_)) => json!({ "code": "invalid_name" }),
             Err(error) => {
                 json!({ "code": error.code().unwrap_or("unreachable"), "message": error.to_string() })
@@ -94,6 +95,14 @@ async fn run(
             found.content_type,
             found.siblings.len()
         ))),
+        "merged_by" => json!(namespace.get(first).await?.map(|found| found.merged_by)),
+        "get_siblings" => json!(
+            namespace
+                .get_siblings(first)
+                .await?
+                .map(|found| found.siblings.len())
+        ),
+        "bounded_counter" => json!(namespace.bounded_counter(first).await?.map(|found| found.value)),
         "resolve" => json!(namespace.resolve(first, merge).await?.as_deref().map(latin1)),
         "counter" => json!(namespace.counter(first).await?.value),
         "flag" => json!(namespace.flag(first).await?.map(|flag| flag.value)),
@@ -150,6 +159,8 @@ fn write(parts: &Value) -> Write {
         "put" => Write::put(key, Vec::from_iter(text(value).chars().map(|c| c as u8))),
         "put_json" => Write::put_json(key, value).expect("JSON values serialize"),
         "increment" => Write::increment(key, typed(value)),
+        "create_bounded" => Write::create_bounded(key, typed(&value[0]), typed(&value[1])),
+        "add_bounded" => Write::add_bounded(key, typed(value)),
         "add_members" => Write::add_members(key, typed::<Vec<String>>(value)),
         "remove_members" => Write::remove_members(key, typed::<Vec<String>>(value)),
         "set_fields" => Write::set_fields(key, typed::<Map<_, _>>(value)),
@@ -160,6 +171,7 @@ fn write(parts: &Value) -> Write {
     };
     let options = parts[3].as_object().into_iter().flatten();
     options.fold(write, |write, (name, arguments)| match name.as_str() {
+        "context" => write.context(text(&arguments[0])),
         "if_absent" => write.if_absent(),
         "if_match" => write.if_match(text(&arguments[0])),
         "ttl_seconds" => write.ttl_seconds(typed(&arguments[0])),
@@ -181,7 +193,7 @@ async fn collect<T>(items: Stream<T>, convert: fn(T) -> Value) -> Result<Value, 
 }
 
 fn kind(name: &str) -> RecordKind {
-    let mut kinds = [Registers, Counters, Sets, Maps, Flags].into_iter();
+    let mut kinds = [Registers, Counters, Sets, Maps, Flags, BoundedCounters].into_iter();
     kinds
         .find(|kind| kind.plural().starts_with(name))
         .expect("scenarios use valid record types")

@@ -21,7 +21,7 @@ pub struct Client {
 
 impl Client {
     /// Creates a client that connects on first use. Each endpoint is the URL of a node, or of a
-    /// load balancer for a single region.
+    /// load balancer. A global name that moves between regions is also allowed.
     ///
     /// # Errors
     /// Fails if there is no endpoint, a URL is invalid, or the CA certificates cannot be read.
@@ -83,13 +83,18 @@ impl Client {
         operation: DescribeOperation<'_>,
         parse: impl Fn(&BufferedResponse) -> serde_json::Result<T>,
     ) -> Result<T, ClientError> {
-        let mut attempts = Attempts::start(self, write).await?;
+        let mut attempts = Attempts::start(self, &request, write).await?;
         loop {
-            let node = &self.router.nodes[attempts.index];
+            let node = self.router.node(attempts.index);
             let response = node
                 .exchange(attempts.prepare(&request, scope).await?, operation)
                 .await;
             let finish = |response: BufferedResponse| {
+                if response.status == hyper::StatusCode::MISDIRECTED_REQUEST
+                    && let Some(region) = response.header("atoll-region")
+                {
+                    self.router.set_region(attempts.index, region);
+                }
                 // 404 and 412 responses also have a token.
                 if let Some((region, token)) = response
                     .header("atoll-region")

@@ -52,10 +52,18 @@ pub enum ClientError {
     /// [in the same region](crate::Client::in_region).
     #[error("the write with idempotency key {idempotency_key} may have been applied in {region}")]
     OutcomeUnknown {
-        /// The region, or the endpoint if it has never reported its region.
         region: String,
         idempotency_key: String,
         source: Box<Self>,
+    },
+    /// The namespace's merge handler failed. The versions remain available from
+    /// [`Namespace::get_siblings`](crate::Namespace::get_siblings).
+    #[error("cannot get register {key:?}: {detail}")]
+    MergeFailed {
+        key: String,
+        /// A stable code, such as `out_of_fuel`.
+        reason: String,
+        detail: String,
     },
     /// The token provider failed. Nothing was sent.
     #[error("cannot obtain a bearer token")]
@@ -97,6 +105,7 @@ impl ClientError {
             | Self::InvalidResponse { .. }
             | Self::OutcomeUnknown { .. } => true,
             Self::Rejected { problem, .. } => problem.may_have_run(),
+            Self::MergeFailed { .. } => false,
             // Nothing was sent.
             Self::Unreachable { .. }
             | Self::Untrusted { .. }

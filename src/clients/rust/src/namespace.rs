@@ -10,7 +10,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Value, from_slice, json};
 
 use crate::attempts::Idempotency;
-use crate::node::types::RecordName;
+use crate::node::types::{MergeError, RecordName};
 use crate::node::{BufferedResponse, Request, RequestPath, absent_as_none, backoff};
 use crate::session::Scope;
 use crate::{
@@ -41,8 +41,33 @@ struct Page<T> {
 
 impl Namespace {
     /// Reads a register. Returns `None` if it does not exist.
+    ///
+    /// # Errors
+    /// Returns [`ClientError::MergeFailed`] if the namespace's merge handler fails.
     pub async fn get(&self, key: &str) -> Result<Option<Register>, ClientError> {
-        absent_as_none(self.read(RecordKind::Registers, key, None, Register::parse).await)
+        let mut register =
+            absent_as_none(self.read(RecordKind::Registers, key, None, Register::parse).await)?;
+        match register.as_mut().and_then(|register| register.merge_error.take()) {
+            Some(MergeError { reason, detail }) => Err(ClientError::MergeFailed {
+                key: key.to_owned(),
+                reason,
+                detail,
+            }),
+            None => Ok(register),
+        }
+    }
+
+    /// Reads a register without running the namespace's merge handler.
+    pub async fn get_siblings(&self, key: &str) -> Result<Option<Register>, ClientError> {
+        let (namespace, kind) = (&self.name, RecordKind::Registers);
+        let request = Request::get(self.path([kind.plural(), key])?.query("siblings", "true"));
+        let operation = || RecordName { namespace, key }.describe("get", kind);
+        let scope = Scope::of_key(namespace, key);
+        absent_as_none(
+            self.client
+                .call(request, &scope, None, &operation, Register::parse)
+                .await,
+        )
     }
 
     /// Reads a register. If it has siblings, replaces them with the result of `merge`, which has no
@@ -52,7 +77,7 @@ impl Namespace {
         key: &str,
         merge: impl FnOnce(&[Sibling]) -> Vec<u8>,
     ) -> Result<Option<Bytes>, ClientError> {
-        let Some(register) = self.get(key).await? else {
+        let Some(register) = self.get_siblings(key).await? else {
             return Ok(None);
         };
         let Some(context) = register.context.filter(|_| !register.siblings.is_empty()) else {
@@ -71,6 +96,11 @@ impl Namespace {
     /// Reads a counter, which is 0 if it does not exist.
     pub async fn counter(&self, key: &str) -> Result<Versioned<i128>, ClientError> {
         self.read(RecordKind::Counters, key, None, scalar).await
+    }
+
+    /// Reads a bounded counter. Returns `None` if it does not exist.
+    pub async fn bounded_counter(&self, key: &str) -> Result<Option<Versioned<i128>>, ClientError> {
+        absent_as_none(self.read(RecordKind::BoundedCounters, key, None, scalar).await)
     }
 
     /// Reads a flag. Returns `None` if it does not exist.

@@ -10,6 +10,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 
 use crate::node::BufferedResponse;
+use crate::node::types::MergeError;
 
 /// The contents of a register.
 #[derive(Debug, Clone)]
@@ -23,8 +24,12 @@ pub struct Register {
     /// Causal context for [`Write::context`](crate::Write::context), if the namespace keeps
     /// siblings.
     pub context: Option<String>,
-    /// All concurrent versions, newest first. Empty if there is no conflict.
+    /// All concurrent versions, newest first. Empty if there is no conflict or they were merged.
     pub siblings: Vec<Sibling>,
+    /// The merge handler, if it computed the value. [`Self::context`] then covers all merged
+    /// siblings.
+    pub merged_by: Option<String>,
+    pub(crate) merge_error: Option<MergeError>,
 }
 
 impl Register {
@@ -34,13 +39,17 @@ impl Register {
     }
 
     pub(crate) fn parse(response: &BufferedResponse) -> serde_json::Result<Self> {
-        #[derive(Deserialize)]
+        #[derive(Default, Deserialize)]
         struct Conflict {
+            merge_error: Option<MergeError>,
             siblings: Vec<Sibling>,
         }
-        let siblings = match response.status {
-            StatusCode::MULTIPLE_CHOICES => serde_json::from_slice::<Conflict>(&response.body)?.siblings,
-            _ => Vec::new(),
+        let Conflict {
+            merge_error,
+            siblings,
+        } = match response.status {
+            StatusCode::MULTIPLE_CHOICES => serde_json::from_slice(&response.body)?,
+            _ => Conflict::default(),
         };
         let (value, content_type) = match siblings.first() {
             Some(newest) => (newest.value.clone(), newest.content_type.clone()),
@@ -55,6 +64,8 @@ impl Register {
             etag: response.header("etag"),
             context: response.header("atoll-context"),
             siblings,
+            merged_by: response.header("atoll-merged-by"),
+            merge_error,
         })
     }
 }

@@ -146,7 +146,7 @@ impl Watch {
         let Some(line) = self.lines.pop_front() else {
             return Ok(None);
         };
-        let node = &self.namespace.client.router.nodes[index];
+        let node = self.namespace.client.router.node(index);
         node.parse(line.as_bytes(), &operation)
             .map_err(|error| match serde_json::from_str(&line) {
                 Ok(Failure { status }) => rejection(status, line.as_bytes()),
@@ -173,10 +173,13 @@ impl Watch {
             .query_optional("prefix", options.prefix.as_deref())
             .query_optional("type", options.record_type.as_deref())
             .query_optional("follow", options.until_caught_up.then_some("false"));
-        let (request, mut attempts) = (Request::get(path), Attempts::start(client, None).await?);
+        let request = Request::get(path);
+        let mut attempts = Attempts::start(client, &request, None).await?;
         loop {
             let request = attempts.prepare(&request, &Scope::None).await?;
-            match client.router.nodes[attempts.index]
+            match client
+                .router
+                .node(attempts.index)
                 .stream(request, stall_timeout)
                 .await
             {

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::RecordKind::{self, Counters, Flags, Maps, Registers, Sets};
+use crate::RecordKind::{self, BoundedCounters, Counters, Flags, Maps, Registers, Sets};
 
 /// A write for [`Namespace::write`](crate::Namespace::write) or
 /// [`Namespace::batch`](crate::Namespace::batch). The node rejects options that do not apply to the
@@ -43,6 +43,19 @@ impl Write {
     /// Adds a positive or negative amount to a counter.
     pub fn increment(key: &str, amount: i64) -> Self {
         Self::new(Counters, "add", key).with("add", amount)
+    }
+
+    /// Creates a counter that never drops below `floor`. Fails with `conflict` if it exists.
+    pub fn create_bounded(key: &str, value: i64, floor: i64) -> Self {
+        Self::new(BoundedCounters, "create", key)
+            .with("value", value)
+            .with("floor", floor)
+    }
+
+    /// Adds to a bounded counter. A negative amount fails with `sold_out` at the floor, or with
+    /// `rights_unavailable` if the remaining rights are unreachable or frozen.
+    pub fn add_bounded(key: &str, amount: i64) -> Self {
+        Self::new(BoundedCounters, "add", key).with("add", amount)
     }
 
     /// Adds members to a set.
@@ -112,7 +125,9 @@ impl Write {
     /// Returns whether the write may be applied in two regions. An increment would count twice, and
     /// a precondition could fail because of the write's own first attempt.
     pub(crate) fn is_repeatable(&self) -> bool {
-        self.0["type"] != "counter" && self.0["if_match"].is_null() && self.0["if_none_match"].is_null()
+        !matches!(self.0["type"].as_str(), Some("counter" | "bounded_counter"))
+            && self.0["if_match"].is_null()
+            && self.0["if_none_match"].is_null()
     }
 }
 

@@ -40,6 +40,8 @@ const RESPONSE_BYTES_MAX: usize = 128 * 1024 * 1024;
 #[derive(Debug, Clone)]
 pub struct NodeClient {
     http: HttpClient<Outgoing>,
+    tls: Option<ClientTls>,
+    connect_timeout: Duration,
     pub(crate) endpoint: String,
     timeout: Duration,
     /// Headers sent with every request.
@@ -148,11 +150,21 @@ impl NodeClient {
         timeout: Duration,
     ) -> Self {
         Self {
-            http: http_client(tls, connect_timeout),
+            http: http_client(tls.clone(), connect_timeout),
+            tls,
+            connect_timeout,
             endpoint,
             timeout,
             headers: HeaderMap::new(),
             ca_option: "Config::ca_file",
+        }
+    }
+
+    /// Returns a clone with an empty connection pool, which resolves the host name again.
+    pub(crate) fn reconnected(&self) -> Self {
+        Self {
+            http: http_client(self.tls.clone(), self.connect_timeout),
+            ..self.clone()
         }
     }
 

@@ -57,6 +57,11 @@ impl RequestPath {
         Self { text }
     }
 
+    /// Returns the encoded namespace of a path under `/v1/data`.
+    pub(crate) fn namespace(&self) -> Option<&str> {
+        self.text.strip_prefix("/v1/data/")?.split(['/', '?']).next()
+    }
+
     /// Prepends a fixed prefix, which must already be encoded.
     pub fn under(mut self, prefix: &'static str) -> Self {
         self.text.insert_str(0, prefix);

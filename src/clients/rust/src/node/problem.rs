@@ -18,6 +18,8 @@ pub struct Problem {
     /// document.
     pub code: String,
     pub detail: String,
+    /// The regions that store the namespace, if the response is a redirect.
+    pub regions: Box<[String]>,
     committed: Committed,
 }
 
@@ -40,6 +42,8 @@ struct ProblemDocument {
     detail: String,
     #[serde(default)]
     committed_locally: Value,
+    #[serde(default)]
+    regions: Value,
 }
 
 impl Problem {
@@ -55,6 +59,7 @@ impl Problem {
                 } else {
                     document.detail
                 },
+                regions: serde_json::from_value(document.regions).unwrap_or_default(),
                 committed: match document.committed_locally {
                     Value::Bool(true) => Committed::Yes,
                     Value::String(_) => Committed::Unknown,
@@ -72,6 +77,7 @@ impl Problem {
             status,
             code,
             detail,
+            regions: Box::default(),
             committed: Committed::No,
         }
     }
@@ -80,6 +86,12 @@ impl Problem {
     /// count.
     pub fn is_not_found(&self) -> bool {
         self.status == 404 && self.code == "not_found"
+    }
+
+    /// Returns whether the node is outside a placement that forbids transit. The request had no
+    /// effect.
+    pub fn is_redirect(&self) -> bool {
+        self.status == 307 && !self.code.is_empty()
     }
 
     /// Returns whether the request may succeed if retried.

@@ -37,13 +37,16 @@ impl NodeClient {
         Ok(Receipt::from(&self.send(request, &operation).await?))
     }
 
-    /// Reads a register. Returns `None` if it does not exist.
+    /// Reads a register. Returns `None` if it does not exist. `wants_siblings` bypasses the
+    /// namespace's merge handler.
     pub async fn register_get(
         &self,
         record: RecordName<'_>,
+        wants_siblings: bool,
     ) -> Result<Option<RegisterResponse>, ClientError> {
         let operation = || record.describe("get", RecordKind::Registers);
-        let request = Request::get(record.path(RecordKind::Registers)?);
+        let path = record.path(RecordKind::Registers)?;
+        let request = Request::get(path.query_optional("siblings", wants_siblings.then_some("true")));
         let Some(response) = absent_as_none(self.send(request, &operation).await)? else {
             return Ok(None);
         };
@@ -55,6 +58,7 @@ impl NodeClient {
         Ok(Some(RegisterResponse::Value(RegisterValue {
             content_type: response.header("content-type"),
             expires_at: response.header("atoll-expires-at"),
+            merged_by: response.header("atoll-merged-by"),
             receipt: Receipt::from(&response),
             bytes: response.body,
         })))
@@ -151,6 +155,20 @@ impl NodeClient {
             None => Request::new(Method::DELETE, path),
         };
         Ok(Receipt::from(&self.send(request, &operation).await?))
+    }
+
+    /// Releases the frozen rights of `region` in a bounded counter, except for `sold` of them.
+    pub async fn reclaim_rights<T: DeserializeOwned>(
+        &self,
+        record: RecordName<'_>,
+        region: &str,
+        sold: u64,
+    ) -> Result<T, ClientError> {
+        let operation = record.describe("reclaim rights of", RecordKind::BoundedCounters);
+        let path = record.path(RecordKind::BoundedCounters)?.segment("reclaim")?;
+        let body = serde_json::json!({"region": region, "sold": sold});
+        self.send_json(Request::json(Method::POST, path, &body), &operation)
+            .await
     }
 
     /// Sends a JSON batch and returns the raw response.

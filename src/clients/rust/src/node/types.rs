@@ -20,6 +20,8 @@ pub enum RecordKind {
     Maps,
     /// Boolean flags.
     Flags,
+    /// Numbers that never drop below a floor.
+    BoundedCounters,
 }
 
 impl RecordKind {
@@ -31,6 +33,7 @@ impl RecordKind {
             Self::Sets => "sets",
             Self::Maps => "maps",
             Self::Flags => "flags",
+            Self::BoundedCounters => "bounded_counters",
         }
     }
 
@@ -102,6 +105,8 @@ impl From<&BufferedResponse> for Receipt {
 /// The current value of a register, with its metadata.
 #[derive(Debug)]
 pub struct RegisterValue {
+    /// The merge handler, if it computed the value from several siblings.
+    pub merged_by: Option<String>,
     pub bytes: Bytes,
     pub content_type: Option<String>,
     /// Expiration time (RFC 3339).
@@ -126,6 +131,16 @@ pub struct Siblings {
     /// Causal context. A write that passes it replaces exactly these versions.
     pub context: String,
     pub siblings: Vec<serde_json::Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub merge_error: Option<MergeError>,
+}
+
+/// The failure of a namespace's merge handler.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct MergeError {
+    /// A stable code, such as `out_of_fuel`.
+    pub reason: String,
+    pub detail: String,
 }
 
 /// Filter and pagination parameters of a listing.

@@ -1,15 +1,17 @@
-//! Size- and time-limited JSON requests to an identity provider. Redirects are not followed.
+//! Size- and time-limited JSON requests to an identity provider or to Vault. Redirects are not followed.
 
 use std::error::Error;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::http::request::Builder;
+use hyper::http::response::Parts;
 use hyper::{Request, StatusCode, header};
 use serde::de::DeserializeOwned;
 
-use crate::config::oidc::{OidcConfig, secure_url};
+use crate::config::oidc::secure_url;
 use crate::transport::https::{ClientTls, http_client};
 
 /// Timeout for one request. Shorter than the CLI's timeout, so that users get a specific error.
@@ -17,21 +19,21 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum response size. Large key sets with certificate chains take about 30 KB.
 const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 
-pub(super) type BoxError = Box<dyn Error + Send + Sync>;
+pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
 
-pub(super) async fn get<T: DeserializeOwned>(config: &OidcConfig, url: &str) -> Result<T, BoxError> {
-    match send(config, url, Request::builder(), String::new()).await? {
-        (StatusCode::OK, body) => Ok(serde_json::from_slice(&body)?),
-        (status, _) => Err(format!("{url} returned {status}").into()),
+pub(crate) async fn get<T: DeserializeOwned>(ca_file: Option<&Path>, url: &str) -> Result<T, BoxError> {
+    match send(ca_file, url, Request::builder(), String::new()).await? {
+        (head, body) if head.status == StatusCode::OK => Ok(serde_json::from_slice(&body)?),
+        (head, _) => Err(format!("{url} returned {}", head.status).into()),
     }
 }
 
-pub(super) async fn send(
-    config: &OidcConfig,
+pub(crate) async fn send(
+    ca_file: Option<&Path>,
     url: &str,
     request: Builder,
     body: String,
-) -> Result<(StatusCode, Bytes), BoxError> {
+) -> Result<(Parts, Bytes), BoxError> {
     let url = secure_url(url).ok_or_else(|| format!("the endpoint {url:?} is not an https:// URL"))?;
     let mut tls = None;
     if url.scheme() == "https" {
@@ -40,7 +42,7 @@ pub(super) async fn send(
             .unwrap_or_default()
             .trim_matches(['[', ']'])
             .to_owned();
-        let ca_file = config.ca_file.clone();
+        let ca_file = ca_file.map(Path::to_owned);
         tls = Some(tokio::task::spawn_blocking(move || ClientTls::new(&host, ca_file.as_deref())).await??);
     }
     let request = request
@@ -50,7 +52,7 @@ pub(super) async fn send(
         .body(Full::new(Bytes::from(body)))?;
     let (client, deadline) = (http_client(tls, TIMEOUT), tokio::time::Instant::now() + TIMEOUT);
     let response = tokio::time::timeout_at(deadline, client.request(request)).await??;
-    let status = response.status();
-    let body = axum::body::to_bytes(axum::body::Body::new(response.into_body()), RESPONSE_BYTES_MAX);
-    Ok((status, tokio::time::timeout_at(deadline, body).await??))
+    let (head, body) = response.into_parts();
+    let body = axum::body::to_bytes(axum::body::Body::new(body), RESPONSE_BYTES_MAX);
+    Ok((head, tokio::time::timeout_at(deadline, body).await??))
 }

@@ -1,0 +1,233 @@
+//! The `--tickets` campaign: three regions sell tickets from one bounded counter under faults
+//! (decision 0081).
+//!
+//! The checker counts the sales that clients observed. They must never exceed the stock, and must
+//! equal it after healing. After a rollback, rights must stay frozen until an operator reclaims them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll::model::ids::RegionId;
+use axum::body::Body;
+use axum::http::Request;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use crate::chaos::Chaos;
+use crate::dice::Dice;
+use crate::local_replicas::collect_region;
+use crate::mix::{Faults, Mix};
+use crate::rollback::run_for;
+use crate::run::{call, check_converged};
+use crate::world::{CallResult, Gateway, World};
+
+/// Situations that a campaign of [`SEEDS_THAT_REACH_ALL`] seeds must reach.
+pub const REQUIRED: [&str; 3] = [SOLD_OUT, UNAVAILABLE, RECLAIMED];
+pub const SEEDS_THAT_REACH_ALL: u64 = 12;
+pub const SOLD_OUT: &str = "all tickets sold";
+pub const RECLAIMED: &str = "frozen rights reclaimed after a rollback";
+const UNAVAILABLE: &str = "remaining rights unavailable";
+
+const TICKETS: i64 = 1000;
+const PATH: &str = "/v1/data/tickets/bounded_counters/concert";
+/// The index of each buyer's region. Most of the demand is in a region that starts without rights.
+const BUYERS: [usize; 6] = [0, 1, 2, 2, 2, 2];
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The faults during a sale.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sale {
+    /// Crashes, partitions and disk faults, none of which lose acknowledged writes.
+    Faults,
+    /// The first region sells during a partition, and its disks are then rolled back.
+    Rollback,
+}
+
+/// Returns the run for a seed. Every third seed has multi-node regions, and every fourth a rollback.
+pub fn mix(seed: u64) -> Mix {
+    let dice = Dice::new(seed, "tickets");
+    let mut mix = Mix::draw_with_nodes(seed, if seed.is_multiple_of(3) { 3 } else { 1 });
+    (mix.regions, mix.churn, mix.duration) = (3, None, 25 * SECOND);
+    mix.faults = Faults {
+        crash: dice.between(1, 3),
+        cut: dice.between(1, 3),
+        one_way_cut: dice.sometimes(30, 2),
+        stall: dice.sometimes(30, 2),
+        failed_write: dice.sometimes(30, 2),
+        ..Faults::default()
+    };
+    mix.sale = Some(if seed.is_multiple_of(4) {
+        Sale::Rollback
+    } else {
+        Sale::Faults
+    });
+    mix
+}
+
+#[derive(Debug, Default)]
+struct Sales {
+    sold: i64,
+    /// Number of buyers for which a single ticket was sold out.
+    finished: usize,
+    /// The most recent `rights_unavailable` response.
+    unavailable: Option<Value>,
+}
+
+fn request(method: &str, suffix: &str, key: Option<String>, body: &Value) -> Request<Body> {
+    let mut request = Request::builder().method(method).uri(format!("{PATH}{suffix}"));
+    if let Some(key) = key {
+        request = request.header("idempotency-key", key);
+    }
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
+    request.body(Body::from(body)).expect("the path is valid")
+}
+
+fn body_of(result: &CallResult) -> Value {
+    match result {
+        CallResult::Responded(response) => serde_json::from_slice(response.body()).unwrap_or_default(),
+        CallResult::NotDelivered | CallResult::Lost => Value::Null,
+    }
+}
+
+/// Buys tickets until none remain. Repeats each order until its outcome is known.
+async fn buy(id: usize, gateway: Gateway, region: RegionId, dice: Dice, sales: Arc<Mutex<Sales>>) {
+    for order in 0_u64.. {
+        let count = *dice.pick(&[1, 1, 2, 7]);
+        loop {
+            tokio::time::sleep(dice.around(SECOND / 8)).await;
+            let request = request("POST", "", Some(format!("{id}-{order}")), &json!({"add": -count}));
+            let body = body_of(&gateway.call(region, request, SECOND / 200, 6 * SECOND).await);
+            let mut sales = sales.lock();
+            match body["code"].as_str() {
+                None if body["value"].is_i64() => {
+                    sales.sold += count;
+                    break;
+                }
+                Some("sold_out") if count == 1 => {
+                    sales.finished += 1;
+                    return;
+                }
+                Some("sold_out") => break,
+                Some("rights_unavailable") => sales.unavailable = Some(body),
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Repeats a request until it succeeds.
+fn insist(world: &mut World, region: RegionId, (method, suffix): (&str, &str), body: &Value) {
+    let mut result = CallResult::Lost;
+    for _ in 0..60 {
+        result = call(
+            world,
+            region,
+            request(method, suffix, Some(body.to_string()), body),
+        );
+        if matches!(&result, CallResult::Responded(response) if response.status().is_success()) {
+            return;
+        }
+        run_for(world, SECOND);
+    }
+    world.recorder().report_violation(
+        "tickets",
+        format!("{method} {body} failed in {region}: {result:?}"),
+    );
+}
+
+/// Sells `shipped` tickets normally and `lost` tickets in isolation, and rolls both sales back.
+fn roll_back(world: &mut World, chaos: &mut Chaos, region: RegionId, (shipped, lost): (i64, i64)) {
+    let sites = world.sites_of(region);
+    run_for(world, 3 * SECOND);
+    let images: Vec<_> = sites
+        .iter()
+        .map(|site| world.machine(*site).disk.snapshot())
+        .collect();
+    let record_rollback = world.recorder().prepare_rollback(region);
+    insist(world, region, ("POST", ""), &json!({"add": -shipped}));
+    run_for(world, 5 * SECOND);
+    chaos.separate(world, &[region], world.now() + 60 * SECOND);
+    insist(world, region, ("POST", ""), &json!({"add": -lost}));
+    sites.iter().for_each(|site| world.crash(*site, 0));
+    // Outlast the idle timeout, so that no connection can still deliver the second sale.
+    run_for(world, 15 * SECOND);
+    for (site, image) in sites.iter().zip(&images) {
+        world.restore_disk(*site, image);
+    }
+    record_rollback();
+    chaos.heal(world);
+}
+
+/// Checks that the regions have converged, and that the replicas within each region are identical.
+fn check_replicas(world: &mut World) {
+    if let Err(detail) = check_converged(world) {
+        return world.recorder().report_violation("convergence", detail);
+    }
+    // Convergence does not cover the idempotency records of the last rejections.
+    run_for(world, 3 * SECOND);
+    for region in world.regions() {
+        collect_region(world, region, BTreeMap::new());
+    }
+}
+
+impl Sale {
+    /// Runs the sale and reports violations to the recorder. Returns the number of tickets sold.
+    pub fn run(self, mix: &Mix, world: &mut World, chaos: &mut Chaos) -> usize {
+        let (regions, sales) = (world.regions(), Arc::<Mutex<Sales>>::default());
+        let (shipped, lost) = (3, 40);
+        insist(world, regions[0], ("PUT", ""), &json!({"value": TICKETS}));
+        if self == Self::Rollback {
+            roll_back(world, chaos, regions[0], (shipped, lost));
+            sales.lock().sold = shipped + lost;
+        }
+        for (id, index) in BUYERS.into_iter().enumerate() {
+            let dice = Dice::new(mix.seed, &format!("buyer {id}"));
+            world.spawn_client(buy(id, world.gateway(), regions[index], dice, Arc::clone(&sales)));
+        }
+        let until = world.now() + mix.duration;
+        while world.now() < until {
+            chaos.act(world);
+            world.step();
+        }
+        chaos.heal(world);
+        if self == Self::Rollback {
+            chaos.recover_nodes(world);
+            run_for(world, 20 * SECOND);
+            insist(
+                world,
+                regions[1],
+                ("POST", "/reclaim"),
+                &json!({"region": regions[0], "sold": lost}),
+            );
+            world.recorder().reached(RECLAIMED);
+        }
+        let deadline = world.now() + 2 * mix.settle_time;
+        let is_finished = || sales.lock().finished == BUYERS.len();
+        while !(is_finished() && check_converged(world).is_ok()) && world.now() < deadline {
+            chaos.recover_nodes(world);
+            run_for(world, SECOND);
+        }
+        check_replicas(world);
+        let state = body_of(&call(
+            world,
+            regions[1],
+            request("GET", "/rights", None, &Value::Null),
+        ));
+        let (sales, recorder) = (sales.lock(), world.recorder());
+        if sales.unavailable.is_some() {
+            recorder.reached(UNAVAILABLE);
+        }
+        if sales.sold == TICKETS && sales.finished == BUYERS.len() && state["value"] == 0 {
+            recorder.reached(SOLD_OUT);
+        } else {
+            let detail = format!("expected {TICKETS} sales, but found {sales:?} and the counter {state}");
+            recorder.report_violation("tickets", detail);
+        }
+        usize::try_from(sales.sold).unwrap_or_default()
+    }
+}

@@ -1,0 +1,282 @@
+//! Carries the bodies of a proxied request over a peer stream, with encryption and flow control.
+//!
+//! All streams of a connection share one QUIC receive window, so a few slow clients could stall
+//! replication. Each end therefore always reads its stream, and limits the sender with credits.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+
+use axum::body::{Body, HttpBody};
+use bytes::Bytes;
+use hyper::body::{Frame, SizeHint};
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use crate::admission::Admission;
+use crate::admission::pools::{Permit, Queue};
+use crate::auth::relay::StreamCipher;
+use crate::model::limits::{PROXY_LARGE_WINDOW_BYTES, PROXY_WINDOW_BYTES};
+use crate::ports::link::{FrameReceiver, FrameSender, Stream};
+use crate::wire::codec;
+use crate::wire::relay::{ProxiedResponse, ProxyFrame};
+
+/// Maximum payload of a frame. Must be below half a window, the threshold for granting credit.
+const FRAME_BYTES_MAX: usize = PROXY_WINDOW_BYTES / 4;
+/// Credit that each frame costs in addition to its payload. Bounds the number of queued frames.
+const FRAME_OVERHEAD_BYTES: usize = 128;
+/// Number of frames that can wait for the stream: one per concurrent sender, and one spare.
+const SEND_QUEUE_FRAMES: usize = 3;
+
+/// One end of a proxied request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Proxy,
+    Member,
+}
+
+/// The admission control permits of a proxied request.
+pub(super) struct Permits {
+    pub(super) admission: Admission,
+    pub(super) _queues: Vec<Permit>,
+}
+
+struct Shared {
+    cipher: StreamCipher,
+    side: Side,
+    send_credit: Semaphore,
+    /// Credit that the peer has received and not used.
+    granted: AtomicUsize,
+    closed: CancellationToken,
+    permits: Arc<Permits>,
+}
+
+/// Starts the task that drives `stream`. The stream closes when both halves have been dropped.
+///
+/// The proxy starts without credit, so the client's body is read only when a handler needs it.
+pub(super) fn open(
+    stream: Stream,
+    cipher: StreamCipher,
+    side: Side,
+    permits: Arc<Permits>,
+) -> (Outgoing, Incoming) {
+    let send_credit = if side == Side::Member {
+        PROXY_WINDOW_BYTES
+    } else {
+        0
+    };
+    let shared = Arc::new(Shared {
+        cipher,
+        side,
+        send_credit: Semaphore::new(send_credit),
+        granted: AtomicUsize::new(PROXY_WINDOW_BYTES - send_credit),
+        closed: CancellationToken::new(),
+        permits,
+    });
+    let (queue, unsent) = mpsc::channel(SEND_QUEUE_FRAMES);
+    let (received, frames) = mpsc::unbounded_channel();
+    let outgoing = Outgoing {
+        shared: Arc::clone(&shared),
+        queue,
+    };
+    tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            () = shared.write(stream.sender, unsent) => {}
+            _ = shared.read(stream.receiver, received) => {}
+        }
+        shared.send_credit.close();
+        shared.closed.cancel();
+    });
+    let incoming = Incoming {
+        outgoing: outgoing.clone(),
+        frames,
+        ungranted: send_credit,
+        may_grow: true,
+        large_window: None,
+    };
+    (outgoing, incoming)
+}
+
+/// Returns the encryption context that prevents reordering and reflection of frames.
+fn context(is_from_member: bool, sequence: u64) -> [u8; 8] {
+    (sequence * 2 + u64::from(is_from_member)).to_le_bytes()
+}
+
+impl Shared {
+    async fn write(&self, mut sender: Box<dyn FrameSender>, mut unsent: mpsc::Receiver<ProxyFrame>) {
+        let mut sequence = 0;
+        while let Some(frame) = unsent.recv().await {
+            let context = context(self.side == Side::Member, sequence);
+            let sealed = self.cipher.get().seal(&context, codec::encode(&frame));
+            // A peer that has stopped reading may still have sent a complete response.
+            let _ = sender.send(sealed.into()).await;
+            sequence += 1;
+        }
+    }
+
+    /// Receives frames until the stream ends or the peer violates the protocol.
+    async fn read(
+        &self,
+        mut receiver: Box<dyn FrameReceiver>,
+        received: mpsc::UnboundedSender<ProxyFrame>,
+    ) -> Option<()> {
+        let (mut needs_head, mut has_ended, mut sequence) = (self.side == Side::Proxy, false, 0);
+        loop {
+            let sealed = receiver.receive().await.ok()??;
+            let opened = self
+                .cipher
+                .get()
+                .open(&context(self.side == Side::Proxy, sequence), &sealed)?;
+            let frame: ProxyFrame = codec::decode("a proxy frame", &opened).ok()?;
+            sequence += 1;
+            match &frame {
+                ProxyFrame::Credit(bytes) => {
+                    let room = PROXY_LARGE_WINDOW_BYTES.saturating_sub(self.send_credit.available_permits());
+                    self.send_credit.add_permits(room.min(*bytes as usize));
+                    continue;
+                }
+                ProxyFrame::Response(_) if needs_head => needs_head = false,
+                ProxyFrame::End if !has_ended => has_ended = true,
+                ProxyFrame::Data(data) => {
+                    let cost = data.len() + FRAME_OVERHEAD_BYTES;
+                    self.granted.fetch_sub(cost, Ordering::AcqRel).checked_sub(cost)?;
+                }
+                ProxyFrame::Response(_) | ProxyFrame::End => return None,
+            }
+            // Credits for the response keep arriving after a handler has dropped the request body.
+            let _ = received.send(frame);
+        }
+    }
+}
+
+/// The sending half. Its methods return `None` if the stream has closed.
+#[derive(Clone)]
+pub(super) struct Outgoing {
+    shared: Arc<Shared>,
+    queue: mpsc::Sender<ProxyFrame>,
+}
+
+impl Outgoing {
+    pub(super) async fn send(&self, frame: ProxyFrame) -> Option<()> {
+        self.queue.send(frame).await.ok()
+    }
+
+    pub(super) async fn wait_for_credit(&self) -> Option<()> {
+        self.shared.send_credit.acquire().await.ok().map(drop)
+    }
+
+    pub(super) async fn send_data(&self, mut data: Bytes) -> Option<()> {
+        while !data.is_empty() {
+            let part = data.split_to(data.len().min(FRAME_BYTES_MAX));
+            let cost = (part.len() + FRAME_OVERHEAD_BYTES) as u32;
+            self.shared.send_credit.acquire_many(cost).await.ok()?.forget();
+            self.send(ProxyFrame::Data(part)).await?;
+        }
+        Some(())
+    }
+
+    /// Waits until the peer has closed the stream.
+    pub(super) async fn closed(&self) {
+        self.shared.closed.cancelled().await;
+    }
+}
+
+/// The receiving half.
+pub(super) struct Incoming {
+    outgoing: Outgoing,
+    /// Bounded by the granted credit.
+    frames: mpsc::UnboundedReceiver<ProxyFrame>,
+    /// Free space in the window that has not been granted to the peer.
+    ungranted: usize,
+    /// False for a change feed, which would occupy a large window indefinitely.
+    may_grow: bool,
+    large_window: Option<Permit>,
+}
+
+impl Incoming {
+    /// Returns the head of the response, or `None` if the stream has closed.
+    pub(super) async fn response(&mut self) -> Option<ProxiedResponse> {
+        let ProxyFrame::Response(head) = self.frames.recv().await? else {
+            return None;
+        };
+        self.may_grow = !head.is_open_ended;
+        Some(head)
+    }
+
+    async fn next(&mut self) -> io::Result<Option<Bytes>> {
+        if self.ungranted >= PROXY_WINDOW_BYTES / 2 {
+            let (shared, mut credit) = (&self.outgoing.shared, std::mem::take(&mut self.ungranted));
+            if self.may_grow && self.large_window.is_none() {
+                self.large_window = shared.permits.admission.try_acquire(Queue::ProxyWindows);
+                credit += self
+                    .large_window
+                    .as_ref()
+                    .map_or(0, |_| PROXY_LARGE_WINDOW_BYTES - PROXY_WINDOW_BYTES);
+            }
+            shared.granted.fetch_add(credit, Ordering::AcqRel);
+            self.outgoing.send(ProxyFrame::Credit(credit as u32)).await;
+        }
+        match self.frames.recv().await {
+            Some(ProxyFrame::Data(data)) => {
+                self.ungranted += data.len() + FRAME_OVERHEAD_BYTES;
+                Ok(Some(data))
+            }
+            Some(ProxyFrame::End) => Ok(None),
+            _ => Err(io::Error::other("the proxied body was truncated")),
+        }
+    }
+
+    /// Returns a body that fails unless the peer ends it explicitly.
+    pub(super) fn into_body(self, length: Option<u64>) -> Body {
+        let pieces = futures_util::stream::try_unfold(self, |mut incoming| async move {
+            let piece = incoming.next().await?;
+            io::Result::Ok(piece.map(|piece| (piece, incoming)))
+        });
+        let inner = Body::from_stream(pieces);
+        match length {
+            Some(remaining) => Body::new(KnownLength { inner, remaining }),
+            None => inner,
+        }
+    }
+}
+
+/// A streamed body that reports its length, for size limits and `Content-Length`.
+struct KnownLength {
+    inner: Body,
+    remaining: u64,
+}
+
+impl HttpBody for KnownLength {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        if self.remaining == 0 {
+            return Poll::Ready(None);
+        }
+        let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx)).transpose()?;
+        let data = frame.as_ref().and_then(Frame::data_ref);
+        let remaining = data.and_then(|data| self.remaining.checked_sub(data.len() as u64));
+        self.remaining =
+            remaining.ok_or_else(|| axum::Error::new("the proxied body has the wrong length"))?;
+        Poll::Ready(frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.remaining == 0
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.remaining)
+    }
+}
+
+#[cfg(test)]
+#[path = "channel_test.rs"]
+mod tests;

@@ -1,0 +1,78 @@
+//! Tests of the channel that carries proxied requests and responses.
+
+use std::time::Duration;
+
+use axum::body::to_bytes;
+use tokio::time::timeout;
+
+use super::*;
+use crate::admission::Admissions;
+use crate::peers::kit_test::memory_stream;
+
+const KEY: Option<[u8; 32]> = Some([7; 32]);
+
+fn end(stream: Stream, side: Side) -> (Outgoing, Incoming) {
+    let admission = Admissions::default().admit(0, None).unwrap();
+    let permits = Permits {
+        admission,
+        _queues: Vec::new(),
+    };
+    open(stream, StreamCipher::new(KEY), side, Arc::new(permits))
+}
+
+/// The in-memory stream is unbounded, so only credits can stop the sender.
+#[tokio::test(start_paused = true)]
+async fn slow_reader_limits_the_sender_to_one_window() {
+    let (near, far) = memory_stream();
+    let ((_, incoming), (member, _)) = (end(near, Side::Proxy), end(far, Side::Member));
+    let (piece, mut sent) = (Bytes::from(vec![1; 1024]), 0);
+    while timeout(Duration::from_secs(1), member.send_data(piece.clone()))
+        .await
+        .is_ok()
+    {
+        sent += piece.len();
+        assert!(sent <= PROXY_WINDOW_BYTES);
+    }
+    let sending = async {
+        member
+            .send_data(vec![1; 3 * PROXY_LARGE_WINDOW_BYTES].into())
+            .await;
+        member.send(ProxyFrame::End).await;
+    };
+    let ((), body) = tokio::join!(sending, to_bytes(incoming.into_body(None), usize::MAX));
+    assert_eq!(body.unwrap().len(), sent + 3 * PROXY_LARGE_WINDOW_BYTES);
+    member.closed().await;
+}
+
+#[tokio::test]
+async fn truncated_or_manipulated_bodies_fail() {
+    let seal = |is_from_member, sequence, frame: ProxyFrame| {
+        let context = context(is_from_member, sequence);
+        StreamCipher::new(KEY).get().seal(&context, codec::encode(&frame))
+    };
+    let data = |bytes| seal(true, 0, ProxyFrame::Data(vec![1; bytes].into()));
+    let last = |sequence| seal(true, sequence, ProxyFrame::End);
+    for (case, frames, length) in [
+        ("complete", vec![data(5), last(1)], None),
+        ("truncated", vec![data(5)], None),
+        ("too short", vec![data(5), last(1)], Some(6)),
+        ("too long", vec![data(5), last(1)], Some(4)),
+        ("dropped frame", vec![data(5), last(2)], None),
+        ("repeated frame", vec![data(5), data(5), last(2)], None),
+        ("reflected", vec![seal(false, 0, ProxyFrame::End)], None),
+        ("forged", vec![codec::encode(&ProxyFrame::End)], None),
+        ("beyond the window", vec![data(PROXY_WINDOW_BYTES), last(1)], None),
+    ] {
+        let (near, mut far) = memory_stream();
+        for frame in frames {
+            far.sender.send(frame.into()).await.unwrap();
+        }
+        drop(far);
+        let body = end(near, Side::Proxy).1.into_body(length);
+        assert_eq!(
+            to_bytes(body, usize::MAX).await.is_ok(),
+            case == "complete",
+            "{case}"
+        );
+    }
+}

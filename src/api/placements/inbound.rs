@@ -1,0 +1,113 @@
+//! Executes proxied requests in a member region.
+
+use std::sync::Arc;
+
+use axum::body::{Body, HttpBody as _};
+use axum::http::Response;
+use axum::response::IntoResponse as _;
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+
+use crate::admission::pools::Queue;
+use crate::api::placements::Routed;
+use crate::api::placements::channel::{self, Outgoing, Permits, Side};
+use crate::api::placements::outbound::request_context;
+use crate::api::relay::{encode_headers, inbound};
+use crate::api::server::OpenEndedResponse;
+use crate::api::{ApiService, NativeApi, s3};
+use crate::auth::relay::{RelayCipher, StreamCipher};
+use crate::model::errors::RegionError;
+use crate::ports::link::Stream;
+use crate::topology::peer_node::PeerNode;
+use crate::wire::codec;
+use crate::wire::relay::{ProxiedRequest, ProxiedResponse, ProxyFrame, RelayOutcome};
+use crate::wire::requests::encode_response;
+
+/// Serves the stream of one proxied request. `api` belongs to the global engine.
+pub(in crate::api) async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8], mut stream: Stream) {
+    let (proxied, engine, permits) = match accept(api, from, sealed) {
+        Ok(accepted) => accepted,
+        Err(outcome) => return drop(stream.sender.send(encode_response(&outcome)).await),
+    };
+    let accepted = encode_response(&RelayOutcome::Response(Bytes::new()));
+    if stream.sender.send(accepted).await.is_err() {
+        return;
+    }
+    let Some(mut request) = inbound::into_http(from, proxied.request) else {
+        return;
+    };
+    let cipher = StreamCipher::new(proxied.stream_key);
+    let (outgoing, incoming) = channel::open(stream, cipher, Side::Member, Arc::new(permits));
+    if proxied.is_streamed {
+        *request.body_mut() = incoming.into_body(proxied.length);
+    }
+    if proxied.is_s3_port {
+        request.extensions_mut().insert(s3::S3Port);
+    }
+    let checked = inbound::check_trust(api, from, &request, true);
+    let responding = async {
+        let response = match checked {
+            Ok(()) => {
+                engine
+                    .execute(s3::gateway::route(request), Routed::Remotely)
+                    .await
+            }
+            Err(problem) => problem.into_response(),
+        };
+        respond(&outgoing, response).await
+    };
+    tokio::select! {
+        biased;
+        _ = responding => {}
+        // The client has disconnected, or the link has failed.
+        () = outgoing.closed() => {}
+    }
+}
+
+/// Decrypts and admits a request. After an error, the proxy may use another node.
+fn accept(
+    api: &NativeApi,
+    from: PeerNode,
+    sealed: &[u8],
+) -> Result<(ProxiedRequest, ApiService, Permits), RelayOutcome> {
+    let context = request_context(from, api.data.relay.local());
+    let mut ciphers = RelayCipher::all(api.security.access.rules.auth_key.as_deref()).into_iter();
+    let opened =
+        ciphers.find_map(|cipher| codec::decode("a proxied request", &cipher.open(&context, sealed)?).ok());
+    let proxied: ProxiedRequest = opened.ok_or(RelayOutcome::KeyMismatch)?;
+    let is_serving = matches!(api.engines.remote(proxied.engine, None), Ok(None));
+    let engine = api
+        .engines
+        .running(proxied.engine)
+        .filter(|engine| is_serving && !engine.0.s3.replicas.is_resyncing());
+    let engine = engine.ok_or(RelayOutcome::NotServing)?;
+    let usage = api.security.access.usage(proxied.principal);
+    let admission = match engine.0.native.data.admitter.admit(0, usage.as_ref()) {
+        Ok(admission) => admission,
+        Err(RegionError::Overloaded(_)) => return Err(RelayOutcome::Overloaded),
+        Err(_) => return Err(RelayOutcome::NotServing),
+    };
+    let permit = admission.try_acquire(Queue::ProxiedRequests);
+    let permits = Permits {
+        _queues: vec![permit.ok_or(RelayOutcome::Overloaded)?],
+        admission,
+    };
+    Ok((proxied, engine, permits))
+}
+
+/// Sends a response. If its body fails, the missing end marker makes the proxy fail too.
+async fn respond(outgoing: &Outgoing, response: Response<Body>) -> Option<()> {
+    let (parts, mut body) = response.into_parts();
+    let head = ProxiedResponse {
+        status: parts.status.as_u16(),
+        headers: encode_headers(&parts.headers),
+        length: body.size_hint().exact(),
+        is_open_ended: parts.extensions.get::<OpenEndedResponse>().is_some(),
+    };
+    outgoing.send(ProxyFrame::Response(head)).await?;
+    while let Some(frame) = body.frame().await {
+        let data = frame.ok()?.into_data().unwrap_or_default();
+        outgoing.send_data(data).await?;
+    }
+    outgoing.send(ProxyFrame::End).await
+}

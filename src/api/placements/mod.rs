@@ -1,0 +1,266 @@
+//! Routes requests to the engine that stores their namespace (docs/internals/placement-routing.md).
+//!
+//! The global engine authenticates a request and selects its engine. The request then runs on this
+//! node, is proxied to a member region, or is redirected. A request is routed at most once.
+
+mod channel;
+mod inbound;
+pub(super) mod native;
+mod outbound;
+mod redirect;
+mod residency;
+mod selection;
+
+#[cfg(test)]
+pub(super) mod routing_test;
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::Response;
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep};
+
+use crate::api::headers::ATOLL_PLACEMENT;
+use crate::api::problem::Problem;
+use crate::api::{ApiService, Apis, dispatch, s3};
+use crate::model::binding::{Binding, Location};
+use crate::model::errors::RegionError;
+use crate::model::ids::{Namespace, RegionId};
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::placement::{Placement, PlacementName, Transit};
+use crate::ports::back_reference::BackReference;
+use crate::telemetry::counts::NodeCounters;
+
+pub(super) use inbound::serve;
+pub(super) use outbound::proxy;
+pub(crate) use residency::Residency;
+
+/// Maximum wait for a binding to settle or for an engine to start. Covers the round trips of a
+/// binding change, and leaves clients time to use another node.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Marks a request that has been routed, and the response to that request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Routed {
+    /// Passed between two engines of this node.
+    Locally,
+    /// Proxied between two regions.
+    Remotely,
+}
+
+/// The destination of a request that the current engine does not execute.
+pub(super) enum Route {
+    Local(ApiService),
+    Remote(Remote),
+}
+
+/// The regions that can execute a request instead of this region.
+pub(super) struct Remote {
+    engine: Location,
+    /// The placement that prevents local execution. Differs from `engine` for the source of a copy.
+    pub(super) placement: PlacementName,
+    regions: Vec<RegionId>,
+    pub(super) transit: Transit,
+}
+
+/// Gives one engine's APIs access to the other engines.
+pub(crate) struct EngineRouter {
+    residency: Residency,
+    counters: Arc<NodeCounters>,
+    latencies: selection::Latencies,
+    rejections: Arc<selection::Rejections>,
+    /// The global engine's service. Weak, because that service owns the attached engines.
+    global: OnceLock<BackReference<Apis>>,
+}
+
+impl EngineRouter {
+    pub(crate) fn new(residency: Residency, counters: Arc<NodeCounters>) -> Self {
+        Self {
+            residency,
+            counters,
+            latencies: selection::Latencies::default(),
+            rejections: Arc::default(),
+            global: OnceLock::new(),
+        }
+    }
+
+    /// Returns whether the cluster has placements.
+    pub(super) fn is_active(&self) -> bool {
+        self.residency.scope.global_peers.has_placements()
+    }
+
+    /// Returns whether the current engine stores `name` regardless of the caller's tenant. Such a
+    /// request needs no routing, and is therefore authenticated only once. `name` is the text from
+    /// the request, and may be invalid.
+    pub(super) fn is_global_for_all_tenants(&self, name: &str) -> bool {
+        let Residency { scope, groups, .. } = &self.residency;
+        // Any other character could be part of an escape sequence or a tenant prefix.
+        let is_plain = name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
+        is_plain
+            && scope.placement.is_none()
+            && groups.holds(SYSTEM_PARTITION)
+            && !scope.global_namespaces.bindings.is_bound_in_any_tenant(name)
+    }
+
+    fn definition(&self, name: PlacementName) -> Option<&Placement> {
+        self.residency.scope.global_peers.list().placement(&name)
+    }
+
+    /// Returns an engine of this node, if the engine is running.
+    fn running(&self, engine: Location) -> Option<ApiService> {
+        let global = self.global.get()?.upgrade()?;
+        match engine {
+            Some(name) => global.placements.read().get(&name).cloned(),
+            None => Some(ApiService(global)),
+        }
+    }
+
+    /// Returns the engine of a namespace. `resolve` is called repeatedly, because the owner of a
+    /// global bucket name depends on the bindings.
+    ///
+    /// # Errors
+    /// 503 if the binding remains unknown or keeps changing. A settings request is accepted during
+    /// a change, so that it can finish an interrupted change.
+    pub(super) async fn locate(
+        &self,
+        resolve: impl Fn() -> Namespace,
+        is_settings: bool,
+    ) -> Result<Location, Problem> {
+        let lookup = || self.residency.binding(&resolve());
+        let settled =
+            settle(|| lookup().filter(|binding| !matches!(binding, Binding::Changing { .. }))).await;
+        let binding = settled
+            .or_else(|| lookup().filter(|_| is_settings))
+            .ok_or_else(|| {
+                RegionError::unavailable(format!(
+                    "the placement of {} is being changed, or this node has not synced it yet: \
+                     nothing was changed; try again",
+                    resolve().unqualified_name()
+                ))
+            })?;
+        // The global engine handles the names that are bound to a deleted placement.
+        Ok(binding.location().filter(|name| self.definition(*name).is_some()))
+    }
+
+    /// Routes a request for `engine` that also reads from `source`. Returns `None` if the current
+    /// engine executes the request.
+    pub(super) async fn route(
+        &self,
+        (engine, source): (Location, Location),
+        is_routed: bool,
+    ) -> Result<Option<Route>, Problem> {
+        let remote = self.remote(engine, source)?;
+        if remote.is_none() && engine == self.residency.scope.name() {
+            return Ok(None);
+        }
+        let unavailable = |cause| {
+            let region = self.residency.region;
+            RegionError::unavailable(format!("{cause} in {region}: nothing was changed; try again"))
+        };
+        if is_routed {
+            return Err(unavailable("the namespace has another placement").into());
+        }
+        if let Some(remote) = remote {
+            return Ok(Some(Route::Remote(remote)));
+        }
+        let running = settle(|| self.running(engine)).await;
+        let running = running.ok_or_else(|| unavailable("the placement is not running on this node"))?;
+        Ok(Some(Route::Local(running)))
+    }
+
+    /// Returns the regions that serve both engines, or `None` if this region does.
+    fn remote(&self, engine: Location, source: Location) -> Result<Option<Remote>, Problem> {
+        let names = [engine, source].into_iter().flatten();
+        let needed = names.filter_map(|name| self.definition(name));
+        let outside = needed
+            .clone()
+            .filter(|placement| !placement.is_serving(&self.residency.region));
+        let Some(strictest) = outside.max_by_key(|placement| placement.transit == Transit::Redirect) else {
+            return Ok(None);
+        };
+        if let Some(empty) = needed
+            .clone()
+            .find(|placement| placement.serving_regions().next().is_none())
+        {
+            let name = empty.id.name;
+            let reason = format!("placement {name} has no regions: run `atoll placement add-region`");
+            return Err(RegionError::unavailable(reason).into());
+        }
+        let serves_all = |region: &RegionId| needed.clone().all(|placement| placement.is_serving(region));
+        let regions: Vec<_> = strictest.serving_regions().filter(serves_all).collect();
+        if regions.is_empty() {
+            return Err(Problem::invalid(
+                "the placements of the source and destination buckets have no region in common, so \
+                 no node can copy the object: download the object and upload it again",
+            ));
+        }
+        Ok(Some(Remote {
+            engine,
+            placement: strictest.id.name,
+            regions,
+            transit: strictest.transit,
+        }))
+    }
+}
+
+/// Polls `lookup` until it succeeds, for at most [`SETTLE_TIMEOUT`].
+async fn settle<T>(lookup: impl Fn() -> Option<T>) -> Option<T> {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    while Instant::now() < deadline {
+        if let Some(found) = lookup() {
+            return Some(found);
+        }
+        sleep(SETTLE_POLL_INTERVAL).await;
+    }
+    lookup()
+}
+
+impl ApiService {
+    /// Makes a placement engine available to this global service.
+    pub(crate) fn attach_placement(&self, name: PlacementName, engine: Self) {
+        engine
+            .0
+            .native
+            .engines
+            .global
+            .get_or_init(|| BackReference::new(&self.0));
+        self.0.placements.write().insert(name, engine);
+    }
+
+    /// Stops passing new requests to a placement engine.
+    pub(crate) fn detach_placement(&self, name: PlacementName) {
+        self.0.placements.write().remove(&name);
+    }
+
+    /// Connects the router of a new global service to that service.
+    pub(super) fn link_router(&self) {
+        let router = &self.0.native.engines;
+        if router.residency.scope.placement.is_none() {
+            router.global.get_or_init(|| BackReference::new(&self.0));
+        }
+    }
+
+    /// Executes a routed request. The future is boxed because the pipelines call each other.
+    pub(super) fn execute(self, mut request: Request, routed: Routed) -> BoxFuture<'static, Response<Body>> {
+        request.extensions_mut().insert(routed);
+        let is_s3 = request.extensions().get::<s3::S3Port>().is_some();
+        Box::pin(async move {
+            let Ok(mut response) = match is_s3 {
+                true => Box::pin(s3::handle(Arc::clone(&self.0.s3), request)).await,
+                false => Box::pin(dispatch::dispatch(Arc::clone(&self.0.native), request)).await,
+            };
+            if let Some(name) = self.0.native.engines.residency.scope.name() {
+                let name = name.as_str().parse().expect("labels are valid header values");
+                response.headers_mut().insert(&ATOLL_PLACEMENT, name);
+            }
+            response.extensions_mut().insert(routed);
+            response
+        })
+    }
+}

@@ -1,0 +1,287 @@
+//! Streams a request to a member region, and streams the response back.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{Response, StatusCode, header};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use tokio::time::timeout;
+
+use crate::admission::pools::Queue;
+use crate::api::NativeApi;
+use crate::api::access::Caller;
+use crate::api::body::RequestBody;
+use crate::api::placements::channel::{self, Incoming, Outgoing, Permits, Side};
+use crate::api::placements::selection::PinKey;
+use crate::api::placements::{EngineRouter, Remote, Routed};
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::relay::{decode_headers, encode_headers};
+use crate::api::s3::S3Port;
+use crate::api::server::{CountedResponse, Encrypted, OpenEndedResponse};
+use crate::auth::relay::{RelayCipher, StreamCipher};
+use crate::model::errors::RegionError;
+use crate::model::ids::RegionId;
+use crate::model::limits;
+use crate::ports::link::{Connection, Stream};
+use crate::topology::peer_node::PeerNode;
+use crate::wire::codec;
+use crate::wire::messages::Message;
+use crate::wire::relay::{ProxiedRequest, ProxiedResponse, ProxyFrame, RelayOutcome, RelayedRequest};
+use crate::wire::requests::decode_response;
+
+/// Time for a member to accept a request, which takes one round trip. After that, the member's own
+/// timeouts and the connection's idle timeout apply.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The reason that an attempt produced no response.
+enum Failure {
+    /// The member did not execute the request, and the body is still available.
+    NotExecuted(&'static str),
+    /// The member may have executed the request.
+    Interrupted,
+    /// The client's body was truncated or too slow, or the member is overloaded.
+    Final(Problem),
+}
+
+/// Returns the encryption context of a request, which prevents a replay to or from another node.
+pub(super) fn request_context(from: PeerNode, to: PeerNode) -> Vec<u8> {
+    format!("proxied request from {from} to {to}").into_bytes()
+}
+
+/// Executes an authenticated request in the best available region of `remote`.
+pub(in crate::api) async fn proxy(
+    engines: &EngineRouter,
+    remote: &Remote,
+    (caller, pin): (&Caller, Option<PinKey>),
+    parts: &Parts,
+    body: &mut RequestBody,
+) -> HttpResult {
+    let stopping = || RegionError::unavailable("this node is stopping: nothing was changed; try again");
+    let global = engines.running(None).ok_or_else(stopping)?;
+    let mut exchange = Exchange::prepare(&global.0.native, remote, caller, parts, body).await?;
+    let result = Box::pin(exchange.run(remote, pin, body)).await;
+    let counts = engines.counters.placements.get(remote.placement);
+    match result {
+        Ok(_) => counts.proxied.increment(),
+        Err(_) => counts.failed.increment(),
+    }
+    result
+}
+
+/// An admitted request that is being proxied.
+struct Exchange<'a> {
+    api: &'a NativeApi,
+    proxied: ProxiedRequest,
+    is_write: bool,
+    permits: Arc<Permits>,
+}
+
+impl<'a> Exchange<'a> {
+    async fn prepare(
+        api: &'a NativeApi,
+        remote: &Remote,
+        caller: &Caller,
+        parts: &Parts,
+        body: &mut RequestBody,
+    ) -> Result<Self, Problem> {
+        let admission = api.data.admitter.admit(0, caller.usage.as_ref())?;
+        let acquire = |queue: Queue| admission.try_acquire(queue).ok_or_else(|| queue.exhausted());
+        let queues = vec![
+            acquire(Queue::ProxiedRequests)?,
+            acquire(Queue::ForwardedRequests)?,
+        ];
+        let (mut headers, is_s3_port) = (parts.headers.clone(), parts.extensions.get::<S3Port>().is_some());
+        if api.security.access.rules.auth_key.is_none() && !is_s3_port {
+            headers.remove(header::AUTHORIZATION);
+            headers.remove(header::COOKIE);
+        }
+        // Sending a small body with the head saves a round trip.
+        let length = body.declared_bytes();
+        let is_small = length.is_some_and(|length| length <= limits::SMALL_BODY_BYTES_MAX as u64);
+        let is_streamed = body.is_unread() && (!is_small || headers.contains_key(header::EXPECT));
+        let body = match is_streamed {
+            true => Bytes::new(),
+            false => {
+                body.read(&admission, "the body", limits::SMALL_BODY_BYTES_MAX)
+                    .await?
+            }
+        };
+        let request = RelayedRequest {
+            method: parts.method.to_string(),
+            uri: parts.uri.to_string(),
+            headers: encode_headers(&headers),
+            body,
+            address: parts.extensions.get::<IpAddr>().copied(),
+            is_encrypted: parts.extensions.get::<Encrypted>().is_some(),
+        };
+        Ok(Self {
+            api,
+            proxied: ProxiedRequest {
+                engine: remote.engine,
+                request,
+                principal: caller.principal,
+                is_s3_port,
+                is_streamed,
+                length,
+                stream_key: None,
+            },
+            is_write: !parts.method.is_safe(),
+            permits: Arc::new(Permits {
+                admission,
+                _queues: queues,
+            }),
+        })
+    }
+
+    /// Tries the nodes in order, until one responds or a repetition would be unsafe.
+    async fn run(&mut self, remote: &Remote, pin: Option<PinKey>, body: &mut RequestBody) -> HttpResult {
+        let (api, placement) = (self.api, remote.placement);
+        let mut connections = Vec::new();
+        for region in api.engines.rank(remote) {
+            connections.extend(api.engines.connections(region));
+        }
+        let mut earlier = None;
+        if let Some((pin, best)) = pin.zip(connections.first().map(|best| best.peer().region)) {
+            earlier = pin.pin(&api.data, best, &self.permits.admission).await?;
+            connections.retain(|connection| connection.peer().region == earlier.unwrap_or(best));
+        }
+        let mut cause = "the links are down or paused";
+        for connection in connections {
+            let result = self.attempt(connection.as_ref(), body).await;
+            let is_rejected = matches!(result, Err(Failure::NotExecuted(_)));
+            api.engines
+                .rejections
+                .record((placement, connection.peer().region), is_rejected);
+            cause = match result {
+                Ok(response) => return Ok(response),
+                Err(Failure::Final(problem)) => return Err(problem),
+                Err(Failure::NotExecuted(cause)) => cause,
+                Err(Failure::Interrupted) if self.is_write => {
+                    return Err(unknown_outcome("the request", connection.peer().region));
+                }
+                Err(Failure::Interrupted) if self.proxied.is_streamed => break,
+                Err(Failure::Interrupted) => "the link failed",
+            };
+        }
+        if let Some(region) = earlier {
+            return Err(unknown_outcome(
+                "an earlier attempt with this idempotency key",
+                region,
+            ));
+        }
+        let regions: Vec<_> = remote.regions.iter().map(RegionId::as_str).collect();
+        Err(Problem::from(RegionError::unavailable(format!(
+            "placement {placement} cannot be reached from {} because {cause}: nothing was changed; \
+             try again, or send the request to {}",
+            api.data.identity.region,
+            regions.join(" or ")
+        ))))
+    }
+
+    async fn attempt(
+        &mut self,
+        connection: &dyn Connection,
+        body: &mut RequestBody,
+    ) -> Result<Response<Body>, Failure> {
+        let stream = timeout(ACCEPT_TIMEOUT, self.send_head(connection)).await;
+        let stream = stream.map_err(|_| Failure::Interrupted)??;
+        let (cipher, permits) = (
+            StreamCipher::new(self.proxied.stream_key),
+            Arc::clone(&self.permits),
+        );
+        let (outgoing, mut incoming) = channel::open(stream, cipher, Side::Proxy, permits);
+        let head = tokio::select! {
+            biased;
+            head = incoming.response() => head,
+            Err(problem) = upload(&outgoing, body), if self.proxied.is_streamed => return Err(Failure::Final(problem)),
+        };
+        head.and_then(|head| self.response(head, incoming))
+            .ok_or(Failure::Interrupted)
+    }
+
+    /// Returns the stream on which the member has accepted the request.
+    async fn send_head(&mut self, connection: &dyn Connection) -> Result<Stream, Failure> {
+        let api = self.api;
+        let context = request_context(api.data.relay.local(), connection.peer().into());
+        // During a rotation of `auth.key`, the member may have only some of this node's versions.
+        for cipher in RelayCipher::all(api.security.access.rules.auth_key.as_deref()) {
+            self.proxied.stream_key = cipher.new_stream_key();
+            let message = Message::Proxy(cipher.seal(&context, codec::encode(&self.proxied)).into());
+            let opened = connection.open_stream().await;
+            let mut stream = opened.map_err(|_| Failure::NotExecuted("the link is down"))?;
+            stream
+                .sender
+                .send(message.encode())
+                .await
+                .map_err(|_| Failure::Interrupted)?;
+            let frame = stream.receiver.receive().await.ok().flatten();
+            match frame
+                .and_then(|frame| decode_response(&frame).ok())
+                .ok_or(Failure::Interrupted)?
+            {
+                RelayOutcome::Response(_) => return Ok(stream),
+                RelayOutcome::NotServing => {
+                    return Err(Failure::NotExecuted(
+                        "its nodes are starting, stopping or resyncing",
+                    ));
+                }
+                RelayOutcome::Overloaded => {
+                    return Err(Failure::Final(Queue::ProxiedRequests.exhausted().into()));
+                }
+                RelayOutcome::KeyMismatch => {}
+            }
+        }
+        Err(Failure::NotExecuted("the nodes do not have the same auth.key"))
+    }
+
+    /// Builds the client's response. The member cannot set cookies or affect the connection.
+    fn response(&self, head: ProxiedResponse, incoming: Incoming) -> Option<Response<Body>> {
+        let mut response = Response::new(incoming.into_body(head.length));
+        if head.is_open_ended {
+            // A change feed would otherwise delay the shutdown of this node.
+            let admissions = Arc::clone(&self.api.data.admitter.admissions);
+            let stopped = async move { admissions.stopped().await };
+            response = response.map(|body| Body::from_stream(body.into_data_stream().take_until(stopped)));
+            response.extensions_mut().insert(OpenEndedResponse);
+        }
+        *response.status_mut() = StatusCode::from_u16(head.status)
+            .ok()
+            .filter(|status| !status.is_informational())?;
+        *response.headers_mut() = decode_headers(head.headers, |name| {
+            !matches!(
+                name,
+                "connection" | "keep-alive" | "set-cookie" | "transfer-encoding" | "upgrade"
+            )
+        })?;
+        response.extensions_mut().insert(CountedResponse);
+        response.extensions_mut().insert(Routed::Remotely);
+        Some(response)
+    }
+}
+
+/// Sends the client's body once the member requests it. The first read triggers `100 Continue`.
+async fn upload(outgoing: &Outgoing, body: &mut RequestBody) -> Result<(), Problem> {
+    let mut sent = outgoing.wait_for_credit().await;
+    while sent.is_some() {
+        let Some(data) = body.next_frame("the body").await? else {
+            outgoing.send(ProxyFrame::End).await;
+            break;
+        };
+        sent = outgoing.send_data(data).await;
+    }
+    Ok(())
+}
+
+fn unknown_outcome(subject: &str, region: RegionId) -> Problem {
+    Problem::from(RegionError::Unavailable {
+        reason: format!(
+            "{subject} may have been applied in {region}, which is unavailable: read the data to \
+             check, or retry here with the same idempotency key when that region returns"
+        ),
+        outcome_unknown: true,
+    })
+}

@@ -1,0 +1,60 @@
+//! Decides whether this region may record the keys of a namespace.
+
+use std::sync::Arc;
+
+use crate::catalog::scope::EngineScope;
+use crate::model::binding::{Binding, Location};
+use crate::model::ids::{Namespace, RegionId};
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::topology::group_table::GroupTable;
+
+/// This region's relation to the placements.
+#[derive(Clone)]
+pub(crate) struct Residency {
+    pub(crate) region: RegionId,
+    pub(crate) scope: EngineScope,
+    /// The global engine's replicas.
+    pub(crate) groups: Arc<GroupTable>,
+}
+
+impl Residency {
+    /// Returns the binding of a namespace, or `None` until this node has resynced the bindings.
+    pub(super) fn binding(&self, namespace: &Namespace) -> Option<Binding> {
+        let is_synced = self.groups.holds(SYSTEM_PARTITION);
+        is_synced.then(|| self.scope.global_namespaces.binding(namespace))
+    }
+
+    /// Returns whether the keys of `namespace` may appear in this region's logs. Pass `None` if the
+    /// keys could belong to any namespace.
+    pub(crate) fn may_log(&self, namespace: Option<&Namespace>) -> bool {
+        // A node with an empty disk may not even have the placement definitions.
+        if !self.groups.holds(SYSTEM_PARTITION) {
+            return false;
+        }
+        let (list, catalog) = (self.scope.global_peers.list(), &self.scope.global_namespaces);
+        let serves = |location: Location| {
+            location.is_none_or(|name| {
+                list.placement(&name)
+                    .is_some_and(|found| found.is_serving(&self.region))
+            })
+        };
+        // A node that has just started may have missed a binding.
+        let namespace = namespace.filter(|_| self.groups.has_current_configurations());
+        let Some(namespace) = namespace.filter(|namespace| !namespace.is_whole_tenant()) else {
+            return list
+                .placements()
+                .iter()
+                .all(|placement| placement.is_serving(&self.region));
+        };
+        match catalog.binding(namespace) {
+            Binding::Placed(name) => serves(Some(name)),
+            Binding::Changing { from, to } => serves(from) && serves(to),
+            // An unused name may later be bound to any placement of its tenant.
+            Binding::Global => {
+                let allowed = catalog.bindings.allowed(namespace);
+                (allowed.contains(&None) && catalog.is_configured(namespace))
+                    || allowed.into_iter().all(serves)
+            }
+        }
+    }
+}

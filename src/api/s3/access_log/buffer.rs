@@ -1,0 +1,225 @@
+//! Batches of access log records that await delivery.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::api::s3::access_log::configuration::{Source, Target};
+use crate::config::ObjectsOptions;
+use crate::model::ids::Tenant;
+use crate::telemetry::counts::{AccessLogCounts, NodeCounters};
+
+/// Maximum size of one tenant's undelivered records: about 40,000 typical records.
+const TENANT_BYTES_MAX: usize = 16 << 20;
+/// Total size above which only tenants within [`TENANT_RESERVED_BYTES`] can add records.
+const SHARED_BYTES_MAX: usize = 128 << 20;
+/// Space that is available to a tenant regardless of the backlog of other tenants.
+const TENANT_RESERVED_BYTES: usize = 256 << 10;
+/// Maximum number of one tenant's batches per delivery round. Keeps a tenant with many targets from
+/// delaying the others.
+const ROUND_BATCHES_MAX: usize = 8;
+
+/// Identifies the records that can share a log object.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Stream {
+    pub(super) target: Target,
+    /// `OWNER/REGION/BUCKET/` for partitioned keys.
+    pub(super) partition: Option<String>,
+    /// The date of the requests as `YYYY-MM-DD`, if keys are partitioned by event time.
+    pub(super) date: Option<String>,
+}
+
+/// The records of a future log object.
+pub(super) struct Batch {
+    pub(super) stream: Stream,
+    /// Lines by source bucket. The target's policy can accept some sources and reject others.
+    pub(super) lines: BTreeMap<Source, String>,
+    pub(super) records: u64,
+    bytes: usize,
+    pub(super) opened: Instant,
+    /// The object's key, which all attempts share so that a retry cannot duplicate records.
+    pub(super) key: OnceLock<String>,
+}
+
+#[derive(Default)]
+struct TenantBatches {
+    open: BTreeMap<Stream, Batch>,
+    /// Complete batches, each with the time of its next delivery attempt.
+    sealed: Vec<(Instant, Arc<Batch>)>,
+    bytes: usize,
+}
+
+#[derive(Default)]
+struct State {
+    tenants: BTreeMap<Option<Tenant>, TenantBatches>,
+    bytes: usize,
+}
+
+/// The undelivered access log records of one engine on this node.
+pub(crate) struct AccessLogBuffer {
+    interval: Duration,
+    object_bytes: usize,
+    counters: Arc<NodeCounters>,
+    state: Mutex<State>,
+    /// Notified when a batch is opened or becomes full.
+    pub(super) changed: Notify,
+    /// Held during a delivery round, so that the final flush does not repeat the worker's writes.
+    pub(super) delivering: tokio::sync::Mutex<()>,
+}
+
+impl AccessLogBuffer {
+    pub(crate) fn new(options: &ObjectsOptions, counters: Arc<NodeCounters>) -> Self {
+        Self {
+            interval: options.access_log_interval,
+            object_bytes: options.access_log_bytes,
+            counters,
+            state: Mutex::default(),
+            changed: Notify::new(),
+            delivering: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub(super) fn counts(&self) -> &AccessLogCounts {
+        &self.counters.access_logs
+    }
+
+    /// Appends a line, or drops it if the tenant's buffer is full.
+    pub(super) fn push(&self, stream: &Stream, source: Source, line: &str) {
+        let State { tenants, bytes } = &mut *self.state.lock();
+        let tenant = tenants.entry(source.bucket.tenant()).or_default();
+        let limit = match *bytes < SHARED_BYTES_MAX {
+            true => TENANT_BYTES_MAX,
+            false => TENANT_RESERVED_BYTES,
+        };
+        if tenant.bytes + line.len() > limit {
+            self.counts().overflowed.increment();
+            return;
+        }
+        *bytes += line.len();
+        tenant.bytes += line.len();
+        let batch = tenant.open.entry(stream.clone()).or_insert_with(|| {
+            self.changed.notify_one();
+            Batch {
+                stream: stream.clone(),
+                lines: BTreeMap::new(),
+                records: 0,
+                bytes: 0,
+                opened: Instant::now(),
+                key: OnceLock::new(),
+            }
+        });
+        batch.lines.entry(source).or_default().push_str(line);
+        batch.records += 1;
+        batch.bytes += line.len();
+        if batch.bytes >= self.object_bytes
+            && let Some(full) = tenant.open.remove(stream)
+        {
+            tenant.sealed.push((Instant::now(), Arc::new(full)));
+            self.changed.notify_one();
+        }
+    }
+
+    /// Returns the due batches for one round. With `is_flush`, every batch is due. The batches stay
+    /// in the buffer until [`Self::finish`], so a canceled round loses nothing.
+    pub(super) fn round(&self, is_flush: bool) -> Vec<Arc<Batch>> {
+        let (now, mut round) = (Instant::now(), Vec::new());
+        for TenantBatches { open, sealed, .. } in self.state.lock().tenants.values_mut() {
+            for (stream, batch) in std::mem::take(open) {
+                if is_flush || batch.opened + self.interval <= now {
+                    sealed.push((now, Arc::new(batch)));
+                } else {
+                    open.insert(stream, batch);
+                }
+            }
+            sealed.sort_by_key(|(due, _)| *due);
+            let due = sealed.iter().filter(|(due, _)| is_flush || *due <= now);
+            round.extend(due.take(ROUND_BATCHES_MAX).map(|(_, batch)| Arc::clone(batch)));
+        }
+        round
+    }
+
+    /// Ends a delivery attempt. Removes the batch unless `retry_at` is set.
+    pub(super) fn finish(&self, batch: &Arc<Batch>, retry_at: Option<Instant>) {
+        let State { tenants, bytes } = &mut *self.state.lock();
+        let name = batch.stream.target.bucket.tenant();
+        let Some(tenant) = tenants.get_mut(&name) else {
+            return;
+        };
+        tenant.sealed.retain(|(_, other)| !Arc::ptr_eq(other, batch));
+        if let Some(due) = retry_at {
+            tenant.sealed.push((due, Arc::clone(batch)));
+            return;
+        }
+        *bytes -= batch.bytes;
+        tenant.bytes -= batch.bytes;
+        if tenant.bytes == 0 {
+            tenants.remove(&name);
+        }
+    }
+
+    /// Returns the time at which the next batch is due, or `None` if the buffer is empty.
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        let state = self.state.lock();
+        let times = state.tenants.values().flat_map(|tenant| {
+            let open = tenant.open.values().map(|batch| batch.opened + self.interval);
+            open.chain(tenant.sealed.iter().map(|(due, _)| *due))
+        });
+        times.min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::ids::Namespace;
+
+    fn push(buffer: &AccessLogBuffer, tenant: &str, line: &str) {
+        let bucket = Namespace::bucket(Some(tenant.parse().unwrap()), "logs").unwrap();
+        let target = Target {
+            bucket: bucket.clone(),
+            owner: String::new(),
+            prefix: String::new(),
+        };
+        let stream = Stream {
+            target,
+            partition: None,
+            date: None,
+        };
+        let owner = String::new();
+        buffer.push(&stream, Source { bucket, owner }, line);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batch_is_kept_from_its_interval_until_delivery() {
+        let buffer = AccessLogBuffer::new(&ObjectsOptions::default(), Arc::default());
+        push(&buffer, "acme", "a\n");
+        push(&buffer, "acme", "b\n");
+        assert!(buffer.round(false).is_empty());
+        tokio::time::sleep(buffer.interval).await;
+        let batch = buffer.round(false).remove(0);
+        assert_eq!(batch.records, 2);
+        assert_eq!(buffer.round(false).len(), 1, "a canceled round is repeated");
+        buffer.finish(&batch, Some(Instant::now() + Duration::from_secs(1)));
+        assert!(buffer.round(false).is_empty());
+        assert_eq!(buffer.round(true).len(), 1);
+        buffer.finish(&batch, None);
+        assert_eq!(buffer.next_due(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_tenants_drop_only_their_own_records() {
+        let buffer = AccessLogBuffer::new(&ObjectsOptions::default(), Arc::default());
+        let (line, tenants) = ("x".repeat(TENANT_BYTES_MAX), SHARED_BYTES_MAX / TENANT_BYTES_MAX);
+        for index in 0..tenants {
+            push(&buffer, &format!("tenant{index}"), &line);
+            push(&buffer, &format!("tenant{index}"), "dropped\n");
+        }
+        push(&buffer, "acme", "kept\n");
+        assert_eq!(buffer.counts().overflowed.get(), tenants as u64);
+        assert_eq!(buffer.round(true).len(), tenants + 1);
+    }
+}

@@ -1,0 +1,234 @@
+//! Writes batches of access log records to their target buckets.
+//!
+//! Deliveries are not S3 requests and produce no records, so logging cannot feed on itself.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::stream;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::api::s3::access_log::buffer::{Batch, Stream};
+use crate::api::s3::checksums::{Algorithm, BodyHasher};
+use crate::api::s3::state::S3Api;
+use crate::model::access::Principal;
+use crate::model::bucket::{Bucket, Versioning};
+use crate::model::errors::RegionError;
+use crate::model::hlc::WallTime;
+use crate::model::ids::{Key, Namespace};
+use crate::model::notification::{Cause, EventType, Notification};
+use crate::model::object::ObjectVersion;
+use crate::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
+use crate::model::results::QueryResult;
+use crate::objects::{Destination, StoreFailure, UploadKind};
+use crate::ports::clock::{Clock as _, format_wall_time};
+use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+
+/// Interval between runs while no records are buffered.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum duration of one attempt, and therefore of the delay that a target causes for others.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Age at which an undeliverable batch is dropped. Exceeds the longest batching interval by an hour.
+const BATCH_AGE_MAX: Duration = Duration::from_secs(2 * 3600);
+/// Maximum duration of the flush at shutdown. Leadership transfers need the rest of the time.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Starts the worker that delivers the batches as they become due.
+pub(crate) fn start(api: Arc<S3Api>, supervisor: &Supervisor) {
+    let schedule = Schedule::every(IDLE_INTERVAL);
+    supervisor.spawn_worker(Spec::new("access-logs"), schedule, move || {
+        Deliverer(Arc::clone(&api))
+    });
+}
+
+/// Delivers all buffered records before the engine stops. Gives up at the first failure.
+pub(crate) async fn flush(api: &S3Api, deadline: Instant) {
+    let has_records = || api.access_logs.next_due().is_some();
+    let flushing = async { while has_records() && deliver_round(api, true).await.is_ok() {} };
+    let _ = timeout_at(deadline.min(Instant::now() + FLUSH_TIMEOUT), flushing).await;
+    if has_records() {
+        tracing::warn!(node = %api.identity.node, "discarded access log records that could not be delivered before stopping");
+    }
+}
+
+struct Deliverer(Arc<S3Api>);
+
+impl Worker for Deliverer {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        if let Err(error) = deliver_round(&self.0, false).await {
+            // Run again at once. The idle interval would delay the batches of all other targets.
+            self.0.access_logs.changed.notify_one();
+            return Err(external(error));
+        }
+        let next_due = self.0.access_logs.next_due();
+        Ok(next_due.map_or(Next::Scheduled, |due| {
+            Next::After(due.saturating_duration_since(Instant::now()))
+        }))
+    }
+
+    async fn notified(&mut self) {
+        self.0.access_logs.changed.notified().await;
+    }
+}
+
+/// Attempts to deliver one round of batches. Returns an error if any attempt failed temporarily.
+async fn deliver_round(api: &S3Api, is_flush: bool) -> Result<(), RegionError> {
+    let _delivering = api.access_logs.delivering.lock().await;
+    let batches = api.access_logs.round(is_flush);
+    let attempts = batches.iter().map(|batch| Box::pin(attempt(api, batch)));
+    join_all(attempts).await.into_iter().collect()
+}
+
+/// Attempts to deliver a batch, and then removes it or schedules a retry.
+async fn attempt(api: &S3Api, batch: &Arc<Batch>) -> Result<(), RegionError> {
+    let (buffer, counts) = (&api.access_logs, api.access_logs.counts());
+    let result = timeout(ATTEMPT_TIMEOUT, Box::pin(deliver(api, batch))).await;
+    let result = result.unwrap_or_else(|_| Err(RegionError::unavailable("an access log delivery timed out")));
+    match result {
+        Ok(delivered) => {
+            counts.delivered.add(delivered);
+            counts.rejected.add(batch.records - delivered);
+        }
+        Err(RegionError::QuotaExceeded(_)) => counts.over_quota.add(batch.records),
+        Err(_) if batch.opened.elapsed() >= BATCH_AGE_MAX => counts.expired.add(batch.records),
+        Err(error) => {
+            buffer.finish(batch, Some(Instant::now() + RETRY_DELAY));
+            return Err(error);
+        }
+    }
+    buffer.finish(batch, None);
+    Ok(())
+}
+
+/// Writes the records that the target currently accepts, and returns their number.
+async fn deliver(api: &S3Api, batch: &Batch) -> Result<u64, RegionError> {
+    let target = &batch.stream.target;
+    let Some(settings) = target.settings(api) else {
+        return Ok(0);
+    };
+    let accepted = batch
+        .lines
+        .iter()
+        .filter(|(source, _)| target.accepts(api, source));
+    let text: String = accepted.map(|(_, lines)| lines.as_str()).collect();
+    let records = text.lines().count() as u64;
+    let new_key = || object_key(&batch.stream, api.clock.now(), api.entropy.next_u64());
+    match Key::new(batch.key.get_or_init(new_key)) {
+        Ok(key) if records > 0 => put(api, (&target.bucket, &settings), key, text.into()).await?,
+        _ => return Ok(0),
+    }
+    Ok(records)
+}
+
+/// Returns the key of a log object that is delivered at `now`, in the format of S3.
+fn object_key(stream: &Stream, now: WallTime, unique: u64) -> String {
+    let time = match &stream.date {
+        Some(date) => format!("{date}-00-00-00"),
+        None => format_wall_time(now)[..19].replace(['T', ':'], "-"),
+    };
+    let directory = stream.partition.as_ref().map_or_else(String::new, |partition| {
+        format!("{partition}{}/", time[..10].replace('-', "/"))
+    });
+    format!("{}{directory}{time}-{unique:016X}", stream.target.prefix)
+}
+
+/// Writes an object subject to the bucket's quota, versioning and notification rules.
+async fn put(
+    api: &S3Api,
+    (bucket, settings): (&Namespace, &Bucket),
+    key: Key,
+    body: Bytes,
+) -> Result<(), RegionError> {
+    // The buffer already limits the memory in use, and the flush runs after admission has stopped.
+    let admission = api.admitter.admit_unlimited()?;
+    let keeps_versions = settings.versioning == Versioning::Enabled;
+    let to = Destination {
+        bucket,
+        key: &key,
+        writer: bucket.tenant(),
+        kind: UploadKind::Object { keeps_versions },
+    };
+    let (size, mut sums) = (body.len() as u64, BodyHasher::new([Algorithm::Crc64Nvme]));
+    let body = stream::iter([Ok::<_, Infallible>(body)]);
+    let on_data = |bytes: &[u8]| sums.update(bytes);
+    let stored = api
+        .objects
+        .store(&to, Some(size), body, on_data, &admission)
+        .await;
+    let stored = stored.map_err(|failure| match failure {
+        StoreFailure::Region(error) => error,
+        _ => RegionError::unexpected(),
+    })?;
+    let mut digests = sums.finish();
+    let version = Arc::new(ObjectVersion {
+        size,
+        etag: digests.etag(),
+        headers: vec![("content-type".to_owned(), "text/plain".to_owned())],
+        checksums: digests.take_stored(Algorithm::Crc64Nvme),
+        bytes: stored.bytes.clone(),
+        ..ObjectVersion::default()
+    });
+    let operation = Operation::PutObject {
+        version,
+        keeps_versions,
+    };
+    let write = WriteRequest {
+        notifications: Notification::matching(settings, &key, EventType::Put, Cause::default),
+        ..WriteRequest::new(bucket.clone(), key, Precondition::None, operation)
+    };
+    // The revision rejects the write if the bucket was re-created or its policy has changed.
+    let action = Action::Write(Transaction {
+        bucket: Some(settings.revision()),
+        ..Transaction::single(write)
+    });
+    let request = Request {
+        // Uses the bucket's consistency level.
+        consistency: None,
+        // The write can be forwarded, and other regions reject `Principal::Store`.
+        principal: Principal::Operator,
+        ..Request::new(bucket.clone(), action)
+    };
+    match Box::pin(api.objects.execute(request, &admission)).await? {
+        QueryResult::Written(written) => match written.outcome {
+            Ok(_) => Ok(()),
+            Err(rejected) => Err(RegionError::Conflict(rejected.rejection.to_string())),
+        },
+        _ => Err(RegionError::unexpected()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::s3::access_log::configuration::Target;
+
+    #[test]
+    fn keys_have_the_formats_of_s3() {
+        let partition = Some("ada/eu/photos/");
+        for (partition, date, expected) in [
+            (None, None, "2001-09-09-01-46-40"),
+            (partition, None, "ada/eu/photos/2001/09/09/2001-09-09-01-46-40"),
+            (
+                partition,
+                Some("2001-09-08"),
+                "ada/eu/photos/2001/09/08/2001-09-08-00-00-00",
+            ),
+        ] {
+            let stream = Stream {
+                target: Target {
+                    bucket: "logs".parse().unwrap(),
+                    owner: String::new(),
+                    prefix: "log/".to_owned(),
+                },
+                partition: partition.map(str::to_owned),
+                date: date.map(str::to_owned),
+            };
+            let key = object_key(&stream, WallTime::from_millis(1_000_000_000_000), 255);
+            assert_eq!(key, format!("log/{expected}-00000000000000FF"));
+        }
+    }
+}

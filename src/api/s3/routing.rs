@@ -1,0 +1,194 @@
+//! Routes an S3 request to the engine that stores its bucket.
+//!
+//! The signature is verified first, because the access key determines the bucket's tenant. Clients
+//! therefore cannot use another tenant's share of the links.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
+use quick_xml::escape::escape;
+use s3s::dto::CopySource;
+use s3s::route::S3Route;
+use s3s::{S3Request, S3Response, S3Result};
+
+use crate::api::body::RequestBody;
+use crate::api::credentials::Identity;
+use crate::api::placements::{self, Remote, Route, Routed};
+use crate::api::responses;
+use crate::api::s3::audit::Trail;
+use crate::api::s3::call::Call;
+use crate::api::s3::headers::copy_source;
+use crate::api::s3::{errors, gateway, guard, service_builder};
+use crate::model::binding::Location;
+use crate::model::errors::RegionError;
+use crate::model::ids::Namespace;
+use crate::model::placement::Transit;
+
+/// Returns the response to a request, or `None` if the current engine must execute the request.
+pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>> {
+    let routed = call.head.extensions.get::<Routed>();
+    let (bucket, key) = call.bucket_and_key();
+    let bucket = bucket.as_str();
+    let is_global =
+        call.api.engines.is_global_for_all_tenants(bucket) && copy_source(&call.head.headers).is_none();
+    if bucket.is_empty() || is_global || routed == Some(&Routed::Locally) {
+        return Ok(None);
+    }
+    let is_signable = call.gateway().is_none() && call.head.method != Method::OPTIONS;
+    if is_signable && let Some(rejection) = verify_signature(call).await? {
+        return Ok(Some(rejection));
+    }
+    // Prevents the request from being logged as a failed authentication.
+    *call.trail.lock() = Trail::default();
+    let engines = locate(call, bucket, key.is_empty()).await?;
+    let remote = match call.api.engines.route(engines, routed.is_some()).await? {
+        None => {
+            // Signatures are verified again during execution, together with the body.
+            call.signer.lock().holder.take_if(|_| is_signable);
+            return Ok(None);
+        }
+        Some(Route::Local(engine)) => {
+            let request = Request::from_parts(call.head.clone(), call.body.detach());
+            return Ok(Some(engine.execute(request, Routed::Locally).await));
+        }
+        Some(Route::Remote(remote)) => remote,
+    };
+    let mut identity = Identity::ANONYMOUS;
+    let caller = call.caller(&mut identity)?;
+    if remote.transit == Transit::Redirect {
+        return Ok(Some(redirect(call, &remote, bucket)));
+    }
+    let head = gateway::original(&call.head);
+    let mut body = RequestBody::new(call.body.detach(), call.api.settings.body_timeout);
+    let result = placements::proxy(&call.api.engines, &remote, (&caller, None), &head, &mut body).await;
+    call.body.attach(body);
+    result.map(Some).map_err(errors::from_body_error)
+}
+
+/// Returns the engines of the request's bucket and of its copy source.
+async fn locate(call: &Call, bucket: &str, is_bucket_request: bool) -> S3Result<(Location, Location)> {
+    let (head, engines) = (&call.head, &call.api.engines);
+    let tenant = match head.method {
+        Method::OPTIONS => call.claimed_tenant(),
+        _ => call
+            .signer
+            .lock()
+            .holder
+            .as_ref()
+            .and_then(|verified| verified.caller.grant.tenant),
+    };
+    let Ok(own) = Namespace::new(tenant, bucket) else {
+        return Ok((None, None));
+    };
+    let is_plain = is_bucket_request && guard::check_subresource("CreateBucket", head).is_ok();
+    let resolve = || match is_plain && head.method == Method::PUT {
+        // A new bucket always belongs to the caller's tenant.
+        true => own.clone(),
+        false => call.resolve_bucket(own.clone(), bucket),
+    };
+    let is_settings = is_plain && matches!(head.method, Method::PUT | Method::DELETE);
+    let engine = engines.locate(resolve, is_settings).await?;
+    if let Some(CopySource::Bucket { bucket, .. }) = copy_source(&head.headers)
+        && let Ok(own) = Namespace::new(tenant, &bucket)
+    {
+        let source = engines.locate(|| call.resolve_bucket(own.clone(), &bucket), false);
+        return Ok((engine, source.await?));
+    }
+    Ok((engine, None))
+}
+
+/// Returns the request's counterpart in the engine of a copy source, or `None` if the current engine
+/// stores that bucket.
+pub(super) async fn source_call(call: &Call, bucket: &Namespace) -> S3Result<Option<Box<Call>>> {
+    let engines = &call.api.engines;
+    if !engines.is_active() {
+        return Ok(None);
+    }
+    let location = engines.locate(|| bucket.clone(), false).await?;
+    match engines.route((location, None), false).await? {
+        None => Ok(None),
+        Some(Route::Local(engine)) => Ok(Some(Box::new(call.in_engine(Arc::clone(&engine.0.s3))))),
+        Some(Route::Remote(_)) => {
+            Err(RegionError::unavailable("the placement of the source bucket has changed: try again").into())
+        }
+    }
+}
+
+/// Sets `call.signer` without consuming the body. Returns the response if s3s rejects the request.
+async fn verify_signature(call: &Arc<Call>) -> S3Result<Option<Response<Body>>> {
+    loop {
+        let (mut builder, mut head) = (service_builder(call), call.head.clone());
+        builder.set_route(AcceptAll);
+        if let Some(time) = guard::signing_time(&head.headers) {
+            head.headers.insert(guard::DATE_HEADER, time);
+        }
+        let request = Request::from_parts(head, s3s::Body::from(call.body.form_fields()));
+        let response = builder
+            .build()
+            .call(request)
+            .await
+            .map_err(|_| errors::internal())?;
+        if response.status().is_success() {
+            return Ok(None);
+        }
+        if response.status() != StatusCode::FORBIDDEN || !call.signer.lock().try_next() {
+            return Ok(Some(response.map(Body::new)));
+        }
+    }
+}
+
+/// An s3s route that ends a request after signature verification.
+struct AcceptAll;
+
+#[async_trait]
+impl S3Route for AcceptAll {
+    fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
+        true
+    }
+
+    async fn check_access(&self, _: &mut S3Request<s3s::Body>) -> S3Result<()> {
+        Ok(())
+    }
+
+    async fn call(&self, _: S3Request<s3s::Body>) -> S3Result<S3Response<s3s::Body>> {
+        Ok(S3Response::new(s3s::Body::empty()))
+    }
+}
+
+/// Builds a `TemporaryRedirect` to a path-style URL.
+fn redirect(call: &Call, remote: &Remote, bucket: &str) -> Response<Body> {
+    let settings = &call.api.settings;
+    let target = call
+        .head
+        .uri
+        .path_and_query()
+        .map_or("/", |target| target.as_str());
+    let (urls, target) = match (call.gateway(), call.bucket_in_host()) {
+        (Some(_), _) => (&settings.node_urls, format!("/v1/s3{target}")),
+        (None, Some(_)) => (&settings.s3_urls, format!("/{bucket}{target}")),
+        (None, None) => (&settings.s3_urls, target.to_owned()),
+    };
+    let redirect = call.api.engines.redirect(remote, urls, &target);
+    let endpoint = redirect.endpoints.first().and_then(|url| url.rsplit('/').next());
+    let document = format!(
+        "<?xml version=\"1.0\" encoding=\"UTF-8\"?><Error><Code>TemporaryRedirect</Code>\
+         <Message>{}</Message><Bucket>{}</Bucket><Endpoint>{}</Endpoint><RequestId>{}</RequestId></Error>",
+        escape(&redirect.detail),
+        escape(bucket),
+        escape(endpoint.unwrap_or_default()),
+        call.id
+    );
+    let content_type = HeaderValue::from_static("application/xml");
+    let mut response = responses::raw(StatusCode::TEMPORARY_REDIRECT, content_type, document);
+    response
+        .headers_mut()
+        .extend(redirect.location.map(|location| (header::LOCATION, location)));
+    // Without this header, botocore calls HeadBucket recursively to find the region.
+    if let Ok(name) = HeaderValue::from_str(remote.placement.as_str()) {
+        response.headers_mut().insert("x-amz-bucket-region", name);
+    }
+    responses::uncached(response)
+}

@@ -1,0 +1,160 @@
+//! Endpoints that report the state of DNS routing, and drain regions from the global name.
+
+use std::time::Duration;
+
+use atoll_client::node::{NodeClient, Request, RequestPath};
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::api::endpoints::Verb::{Get, Post};
+use crate::api::endpoints::{Content, Endpoint, Handler, json};
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::{Code, HttpResult, PROBLEM_MEDIA_TYPE, Problem};
+use crate::api::state::ClusterApi;
+use crate::api::{path, responses};
+use crate::config::dns::NameServerConfig;
+use crate::model::ids::RegionId;
+use crate::ports::clock::Clock as _;
+
+/// Shorter than the console's refresh interval, so that requests to a lost server do not overlap.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/dns",
+        "Returns the drained regions, and the health of each region according to each name server.",
+        Handler::Operators("dns.status", |api, _| Box::pin(status(api))),
+    )
+    .responses(200, "The state of DNS routing", json::<DnsStatus>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/dns/{region}/drain",
+        "Removes a region from the global DNS name. The region keeps serving requests.",
+        Handler::Operators("dns.drain", |api, http| Box::pin(set_drained(api, http, true))),
+    )
+    .responses(204, "The region is drained", Content::Empty)
+    .responses(
+        409,
+        "`conflict`: no other region would receive traffic",
+        Content::Other(PROBLEM_MEDIA_TYPE),
+    ),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/dns/{region}/resume",
+        "Returns a drained region to the global DNS name.",
+        Handler::Operators("dns.resume", |api, http| Box::pin(set_drained(api, http, false))),
+    )
+    .responses(204, "The region is no longer drained", Content::Empty),
+];
+
+/// The state of DNS routing.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct DnsStatus {
+    /// The global name. Null if `regions.toml` has no `dns` table.
+    pub(crate) zone: Option<String>,
+    /// The regions behind the global name.
+    pub(crate) regions: Vec<DnsRegion>,
+    /// The configured name servers.
+    pub(crate) servers: Vec<NameServer>,
+}
+
+/// A region behind the global name.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct DnsRegion {
+    /// Name of the region.
+    pub(crate) region: String,
+    /// Whether an operator has drained the region.
+    pub(crate) drained: bool,
+}
+
+/// The report of one name server.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct NameServer {
+    /// Host name of the server.
+    pub(crate) name: String,
+    /// Reason why the report is unavailable.
+    pub(crate) error: Option<String>,
+    /// The regions as the server observes them. Empty after an error.
+    pub(crate) regions: Vec<ProbedRegion>,
+}
+
+/// A region as one name server observes it.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ProbedRegion {
+    /// Name of the region.
+    pub(crate) region: String,
+    /// Whether the server treats the region as drained.
+    pub(crate) drained: bool,
+    /// Share among equally near regions.
+    pub(crate) weight: u32,
+    /// The addresses that pass their probes. The region is down if there are none.
+    pub(crate) healthy_addresses: Vec<String>,
+    /// Errors of the most recent probes and host name lookups.
+    pub(crate) errors: Vec<String>,
+    /// Number of responses with this region's addresses since the server started.
+    pub(crate) responses: u64,
+}
+
+/// Returns the regions in the `[dns]` table, or all regions if another DNS service routes clients.
+fn routed_regions(api: &ClusterApi) -> Vec<RegionId> {
+    let mut regions: Vec<_> = match &api.settings.dns {
+        Some(dns) => dns.regions.iter().map(|region| region.id).collect(),
+        None => api.settings.node_urls.iter().map(|(region, _)| *region).collect(),
+    };
+    regions.dedup();
+    regions
+}
+
+async fn status(api: &ClusterApi) -> HttpResult {
+    let dns = api.settings.dns.as_ref();
+    let servers = dns.map(|dns| dns.servers.as_slice()).unwrap_or_default();
+    let servers = join_all(servers.iter().map(report)).await;
+    let regions = routed_regions(api).into_iter().map(|region| DnsRegion {
+        region: region.to_string(),
+        drained: api.namespaces.dns_drains.is_drained(region),
+    });
+    Ok(responses::json(&DnsStatus {
+        zone: dns.map(|dns| dns.zone.clone()),
+        regions: regions.collect(),
+        servers,
+    }))
+}
+
+async fn report(server: &NameServerConfig) -> NameServer {
+    let regions: Result<Vec<ProbedRegion>, String> = match &server.status {
+        Some(address) => NodeClient::new(format!("http://{address}"), None, STATUS_TIMEOUT, STATUS_TIMEOUT)
+            .send_json(Request::get(RequestPath::new("/status")), "read the status")
+            .await
+            .map_err(|error| error.to_string()),
+        None => Err("the status address is unknown: set `dns.server.status` in regions.toml".to_owned()),
+    };
+    NameServer {
+        name: server.name.clone(),
+        error: regions.as_ref().err().cloned(),
+        regions: regions.unwrap_or_default(),
+    }
+}
+
+async fn set_drained(api: &ClusterApi, http: &HttpRequest<'_>, drained: bool) -> HttpResult {
+    let region = path::region(http.params[0])?;
+    let (regions, drains) = (routed_regions(api), &api.namespaces.dns_drains);
+    if !regions.contains(&region) {
+        return Err(Problem::not_found(format!(
+            "DNS does not route to region {region}: use a region from `atoll region list` that the [dns] table includes"
+        )));
+    }
+    if drained
+        && regions
+            .iter()
+            .all(|other| *other == region || drains.is_drained(*other))
+    {
+        let detail =
+            format!("{region} is the last region that receives traffic: resume or add another region first");
+        return Err(Problem::new(Code::Conflict, detail));
+    }
+    let write = drains.write(region, drained, api.clock.now());
+    api.iam.write_all(vec![write]).await?;
+    Ok(responses::no_content())
+}

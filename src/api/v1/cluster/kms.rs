@@ -1,0 +1,150 @@
+//! Endpoints that manage the KMS keys for S3 server-side encryption.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
+use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::HttpResult;
+use crate::api::state::ClusterApi;
+use crate::api::v1::cluster::keys::tenant;
+use crate::api::{path, responses};
+use crate::catalog::kms_keys::StoredKey;
+use crate::model::ids::Tenant;
+use crate::ports::clock::format_wall_time;
+
+const TENANT: &[Parameter] = &[Parameter::Text(
+    "tenant",
+    "The tenant that owns the KMS keys. Only for cluster admins. Defaults to the caller's tenant, if any",
+)];
+
+pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/kms/keys",
+        "Lists the KMS keys for S3 server-side encryption.",
+        Handler::Admins("kms.list", |api, http| Box::pin(list(api, http))),
+    )
+    .query(TENANT)
+    .responses(200, "The keys", json::<KmsKeyList>()),
+    Endpoint::new(
+        Put,
+        "/v1/cluster/kms/keys/{name}",
+        "Creates a KMS key.\n\nIf a key with this name exists, it is returned unchanged.",
+        Handler::Admins("kms.create", |api, http| Box::pin(create(api, http))),
+    )
+    .query(TENANT)
+    .responses(200, "The key", json::<KmsKey>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/kms/keys/{name}/disable",
+        "Disables a KMS key in every region.\n\nIts objects cannot be read until the key is enabled.",
+        Handler::Admins("kms.disable", |api, http| Box::pin(set_disabled(api, http, true))),
+    )
+    .query(TENANT)
+    .responses(204, "The key is disabled", Content::Empty),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/kms/keys/{name}/enable",
+        "Enables a disabled KMS key in every region.",
+        Handler::Admins("kms.enable", |api, http| Box::pin(set_disabled(api, http, false))),
+    )
+    .query(TENANT)
+    .responses(204, "The key is enabled", Content::Empty),
+    Endpoint::new(
+        Delete,
+        "/v1/cluster/kms/keys/{name}",
+        "Destroys a KMS key, which makes its objects permanently unreadable.\n\nFails with 409 while \
+         the tenant has a bucket with Object Lock, and with 503 while a region is unreachable.",
+        Handler::Admins("kms.destroy", |api, http| Box::pin(destroy(api, http))),
+    )
+    .query(TENANT)
+    .responses(204, "The key is destroyed", Content::Empty),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/kms/reseal",
+        "Encrypts the KMS keys of all tenants with the newest version of `auth.key`.",
+        Handler::Operators("kms.reseal", |api, _| Box::pin(reseal(api))),
+    )
+    .responses(200, "The number of keys", json::<KmsResealed>()),
+];
+
+/// The KMS keys of a tenant.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct KmsKeyList {
+    /// The keys, sorted by name and then by age.
+    pub(crate) keys: Vec<KmsKey>,
+}
+
+/// A KMS key. The secret never leaves the cluster.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct KmsKey {
+    /// The name that S3 requests use as the key ID.
+    pub(crate) name: String,
+    /// Distinguishes the keys with one name that were created concurrently or after a destruction.
+    pub(crate) id: String,
+    /// `enabled`, `disabled`, `destroyed`, or `unreadable` if this node's `auth.key` cannot decrypt
+    /// the key.
+    pub(crate) state: String,
+    /// Creation time in RFC 3339 format.
+    pub(crate) created_at: String,
+}
+
+/// The result of encrypting the KMS keys again.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct KmsResealed {
+    /// Number of keys that were encrypted.
+    pub(crate) resealed: usize,
+}
+
+fn describe(api: &ClusterApi, tenant: Option<Tenant>, key: &StoredKey) -> KmsKey {
+    let state = match key.secret {
+        None => "destroyed",
+        Some(_) if api.kms_keys.reveal(tenant, key, |_| ()).is_err() => "unreadable",
+        Some(_) if key.is_disabled => "disabled",
+        Some(_) => "enabled",
+    };
+    KmsKey {
+        name: key.name.to_string(),
+        id: key.id.to_string(),
+        state: state.to_owned(),
+        created_at: format_wall_time(key.id.created()),
+    }
+}
+
+async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let tenant = tenant(http)?;
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    let keys = api.kms_keys.list(tenant, None).await?;
+    let keys = keys.iter().map(|key| describe(api, tenant, key)).collect();
+    responses::counted(responses::json(&KmsKeyList { keys }), &admission).await
+}
+
+async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (tenant, name) = (tenant(http)?, path::name(http.params[0])?);
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    let key = api.kms_keys.create(tenant, name, &admission).await?;
+    Ok(responses::json(&describe(api, tenant, &key)))
+}
+
+async fn set_disabled(api: &ClusterApi, http: &HttpRequest<'_>, is_disabled: bool) -> HttpResult {
+    let (tenant, name) = (tenant(http)?, path::name(http.params[0])?);
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    api.kms_keys
+        .set_disabled(tenant, name, is_disabled, &admission)
+        .await?;
+    Ok(responses::no_content())
+}
+
+async fn destroy(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (tenant, name) = (tenant(http)?, path::name(http.params[0])?);
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    api.kms_keys.destroy(tenant, name, &admission).await?;
+    Ok(responses::no_content())
+}
+
+async fn reseal(api: &ClusterApi) -> HttpResult {
+    let resealed = api.kms_keys.reseal(&api.admitter.admit_unlimited()?).await?;
+    Ok(responses::json(&KmsResealed { resealed }))
+}

@@ -1,0 +1,226 @@
+//! Endpoints that upload, list, test and remove merge handlers.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use utoipa::ToSchema;
+
+use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
+use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::state::ClusterApi;
+use crate::api::v1::cluster::keys::tenant;
+use crate::api::v1::data::merging::HandlerFailure;
+use crate::api::{body, path, responses};
+use crate::merge::{self, Program};
+use crate::model::ids::{HandlerName, Tenant};
+use crate::model::limits;
+use crate::model::merge::{BuiltIn, MergeHandler};
+
+const TENANT: &[Parameter] = &[Parameter::Text(
+    "tenant",
+    "The tenant that owns the handlers. Only for cluster admins. Defaults to the caller's tenant, if any",
+)];
+
+pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/handlers",
+        "Lists the merge handlers that `custom:` conflict policies can use.",
+        Handler::Admins("handler.list", |api, http| Box::pin(list(api, http))),
+    )
+    .query(TENANT)
+    .responses(200, "The handlers", json::<HandlerList>()),
+    Endpoint::new(
+        Put,
+        "/v1/cluster/handlers/{handler}",
+        "Uploads a WebAssembly merge handler.\n\nThe module replicates to all regions, and replaces \
+         any module with the same name.",
+        Handler::Admins("handler.add", |api, http| Box::pin(add(api, http))),
+    )
+    .query(TENANT)
+    .request_body(
+        "the module",
+        limits::VALUE_BYTES_MAX,
+        Content::Other("application/wasm"),
+    )
+    .responses(200, "The stored module", json::<HandlerModule>()),
+    Endpoint::new(
+        Delete,
+        "/v1/cluster/handlers/{handler}",
+        "Removes an uploaded merge handler.\n\nFails with 409 while a namespace uses the handler.",
+        Handler::Admins("handler.remove", |api, http| Box::pin(remove(api, http))),
+    )
+    .query(TENANT)
+    .responses(204, "The handler was removed", Content::Empty),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/handlers/{handler}/test",
+        "Runs a merge handler on sample values. Nothing is stored.",
+        Handler::Admins("handler.test", |api, http| Box::pin(test(api, http))),
+    )
+    .query(TENANT)
+    .request_body(
+        "the body",
+        limits::REQUEST_BODY_BYTES_MAX,
+        json::<HandlerSamples>(),
+    )
+    .responses(
+        200,
+        "The result, which may be a failure of the handler",
+        json::<HandlerReport>(),
+    ),
+];
+
+/// The merge handlers that are available to a tenant.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct HandlerList {
+    /// Names of the built-in handlers.
+    pub(crate) built_in: Vec<String>,
+    /// Uploaded modules, sorted by name.
+    pub(crate) modules: Vec<HandlerModule>,
+}
+
+/// An uploaded WebAssembly module.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct HandlerModule {
+    /// The name that follows `custom:` in a conflict policy.
+    pub(crate) name: String,
+    /// SHA-256 digest of the module, in hexadecimal.
+    pub(crate) sha256: String,
+    /// Size of the module.
+    pub(crate) size_bytes: u64,
+    /// The tenant's namespaces that use the handler.
+    pub(crate) namespaces: Vec<String>,
+}
+
+/// Sample input for a handler.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct HandlerSamples {
+    /// Between 2 and 64 sibling values in base64, oldest first.
+    pub(crate) values_base64: Vec<String>,
+}
+
+/// The behavior of a handler on sample values.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct HandlerReport {
+    /// The merged value, or null if the handler failed.
+    pub(crate) value_base64: Option<String>,
+    /// The failure, or null if the handler succeeded.
+    pub(crate) error: Option<HandlerFailure>,
+    /// Whether a second run returned the same value.
+    pub(crate) deterministic: bool,
+    /// Whether the samples in reverse order produced the same value.
+    pub(crate) order_independent: bool,
+    /// Whether merging the result with the samples produced the same value.
+    pub(crate) idempotent: bool,
+}
+
+impl HandlerReport {
+    /// Runs `program` on `values` and on variations of them.
+    pub(crate) fn new(program: &Program, values: &[Bytes]) -> Self {
+        let result = program.merge(values);
+        let reproduces = |values: Vec<Bytes>| result.is_ok() && program.merge(&values) == result;
+        Self {
+            deterministic: reproduces(values.to_vec()),
+            order_independent: reproduces(values.iter().rev().cloned().collect()),
+            idempotent: reproduces(values.iter().chain(&result).cloned().collect()),
+            value_base64: result.as_ref().ok().map(|value| STANDARD.encode(value)),
+            error: result.err().map(HandlerFailure::from),
+        }
+    }
+}
+
+fn describe(
+    api: &ClusterApi,
+    tenant: Option<Tenant>,
+    name: HandlerName,
+    sha256: String,
+    size_bytes: u64,
+) -> HandlerModule {
+    let namespaces = api.namespaces.using_handler(tenant, name);
+    HandlerModule {
+        name: name.to_string(),
+        sha256,
+        size_bytes,
+        namespaces: namespaces
+            .iter()
+            .map(|namespace| namespace.unqualified_name().to_owned())
+            .collect(),
+    }
+}
+
+fn module_name(http: &HttpRequest<'_>) -> Result<HandlerName, Problem> {
+    let name: HandlerName = path::name(http.params[0])?;
+    match name.as_str().parse() {
+        Ok(MergeHandler::BuiltIn(_)) => Err(Problem::invalid(format!(
+            "handler {name} is built in and cannot be changed: use another name"
+        ))),
+        _ => Ok(name),
+    }
+}
+
+async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let tenant = tenant(http)?;
+    let _admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    let stored = api.merge_handlers.list(tenant).await?.into_iter();
+    let modules = stored.map(|module| describe(api, tenant, module.name, module.sha256, module.size_bytes));
+    Ok(responses::json(&HandlerList {
+        built_in: BuiltIn::NAMES.map(str::to_owned).into(),
+        modules: modules.collect(),
+    }))
+}
+
+async fn add(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (tenant, name, module) = (tenant(http)?, module_name(http)?, http.body);
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    api.merge_handlers
+        .add(tenant, name, module.clone(), &admission)
+        .await?;
+    let stored = describe(api, tenant, name, merge::digest(module), module.len() as u64);
+    Ok(responses::json(&stored))
+}
+
+async fn remove(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (tenant, name) = (tenant(http)?, module_name(http)?);
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    api.merge_handlers.remove(tenant, name, &admission).await?;
+    Ok(responses::no_content())
+}
+
+async fn test(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (tenant, name) = (tenant(http)?, path::decode_segment("handler", http.params[0])?);
+    let handler = name
+        .parse::<MergeHandler>()
+        .map_err(|error| Problem::invalid(error.to_string()))?;
+    let values = parse_samples(http.body)?;
+    let admission = api.admitter.admit(http.body.len(), http.caller.usage.as_ref())?;
+    let deadline = Instant::now() + api.settings.write_timeout;
+    let work = move |program: &Program| HandlerReport::new(program, &values);
+    let report = api
+        .merge_handlers
+        .run(tenant, handler, &admission, deadline, work)
+        .await?;
+    let report =
+        report.map_err(|error| Problem::not_found(format!("handler {name} cannot run, because {error}")))?;
+    responses::counted(responses::json(&report), &admission).await
+}
+
+fn parse_samples(json: &[u8]) -> Result<Vec<Bytes>, Problem> {
+    let HandlerSamples { values_base64 } = body::parse_object(json)?;
+    let invalid = || {
+        Problem::invalid(format!(
+            "values_base64 must contain 2 to {} values in base64",
+            limits::SIBLINGS_MAX
+        ))
+    };
+    if !(2..=limits::SIBLINGS_MAX).contains(&values_base64.len()) {
+        return Err(invalid());
+    }
+    let decode = |text: String| STANDARD.decode(text).map(Bytes::from).map_err(|_| invalid());
+    values_base64.into_iter().map(decode).collect()
+}

@@ -1,0 +1,34 @@
+//! Finds the placement of a cluster request that names a backup, a job or a conflict.
+
+use crate::api::endpoints::RouteMatch;
+use crate::api::path;
+use crate::api::query::Query;
+use crate::api::state::ClusterApi;
+use crate::model::placement::PlacementName;
+
+/// Returns the placement that must execute a request, or `None` if the request implies none.
+pub(crate) fn placement_of(
+    api: &ClusterApi,
+    route: &RouteMatch<'_>,
+    query: Option<&str>,
+) -> Option<PlacementName> {
+    match route.endpoint.path {
+        "/v1/cluster/erasures/{erasure}" | "/v1/cluster/backup-jobs/{job}" => qualifier(route.params[0]),
+        "/v1/cluster/conflicts/restore" => {
+            qualifier(Query::parse(query, route.endpoint.query).ok()?.text("id")?)
+        }
+        other if other.starts_with("/v1/cluster/backups/") => {
+            let name = path::decode(route.params[0]).ok()?;
+            let mut configs = api.backups.configs.iter();
+            let placement = configs.find(|config| config.name.as_str() == name)?.placement;
+            // The global engine explains a placement that does not exist.
+            placement.filter(|name| api.backups.placements.exists(*name))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the placement in an ID of the form `PLACEMENT.ID`.
+fn qualifier(id: &str) -> Option<PlacementName> {
+    id.split_once('.')?.0.parse().ok()
+}

@@ -1,0 +1,205 @@
+//! Endpoints that define placements, which keep data in a subset of the regions.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use utoipa::ToSchema;
+
+use super::regions::deadline;
+use crate::api::body::parse_object;
+use crate::api::endpoints::Parameter::Text;
+use crate::api::endpoints::Verb::{Delete, Get, Put};
+use crate::api::endpoints::{Content, Endpoint, Handler, json};
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::HttpResult;
+use crate::api::state::ClusterApi;
+use crate::api::v1::data::data_headers::DataHeaders;
+use crate::api::{path, responses};
+use crate::model::ids::{PartitionCount, RegionId};
+use crate::model::placement::{self, Transit};
+
+/// Maximum size of a definition. Allows for the names of all regions of the largest cluster.
+const BODY_BYTES_MAX: usize = 8 * 1024;
+/// Default time for a new placement to open its stores and elect its leaders.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(25);
+
+pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/placements",
+        "Lists the placements with their regions.",
+        Handler::Operators("placement.list", |api, _| Box::pin(list(api))),
+    )
+    .responses(200, "The placements", json::<Placements>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/placements/{placement}",
+        "Returns a placement.",
+        Handler::Operators("placement.get", |api, http| Box::pin(get(api, http))),
+    )
+    .responses(200, "The placement", json::<Placement>()),
+    Endpoint::new(
+        Put,
+        "/v1/cluster/placements/{placement}",
+        "Creates a placement and waits until it is usable, or changes its transit mode. Safe to \
+         repeat.",
+        Handler::Operators("placement.put", |api, http| Box::pin(put(api, http))),
+    )
+    .request_body("the body", BODY_BYTES_MAX, json::<PlacementDefinition>())
+    .responses(200, "The placement", json::<Placement>()),
+    Endpoint::new(
+        Delete,
+        "/v1/cluster/placements/{placement}",
+        "Deletes a placement that no namespace or tenant uses.",
+        Handler::Operators("placement.delete", |api, http| Box::pin(delete(api, http))),
+    )
+    .responses(204, "Deleted", Content::Empty),
+    Endpoint::new(
+        Put,
+        "/v1/cluster/placements/{placement}/regions/{region}",
+        "Adds a region to a placement, or cancels its removal. The region becomes active once it \
+         has copied the data.",
+        Handler::Operators("placement.add_region", |api, http| {
+            Box::pin(add_region(api, http))
+        }),
+    )
+    .responses(200, "The region is joining or active", json::<Placement>()),
+    Endpoint::new(
+        Delete,
+        "/v1/cluster/placements/{placement}/regions/{region}",
+        "Removes a region from a placement. The region ships its writes and then deletes its copy.",
+        Handler::Operators("placement.remove_region", |api, http| {
+            Box::pin(remove_region(api, http))
+        }),
+    )
+    .query(&[Text(
+        "force",
+        "If `true`, does not wait for the region. Writes that only this region has are lost",
+    )])
+    .responses(200, "The removal has started", json::<Placement>()),
+];
+
+/// The placements of the cluster.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Placements {
+    /// The placements in order of creation.
+    pub(crate) placements: Vec<Placement>,
+}
+
+/// A named subset of the regions.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Placement {
+    /// Placement name.
+    #[schema(value_type = String)]
+    pub(crate) name: placement::PlacementName,
+    /// `proxy` or `redirect`: the handling of requests in other regions.
+    pub(crate) transit: String,
+    /// Number of partitions in the placement.
+    pub(crate) partitions: u16,
+    /// The regions that store the data. Empty if the last copy was evicted from the cluster.
+    pub(crate) regions: Vec<PlacementRegion>,
+    /// Number of namespaces, buckets and tenants that use the placement.
+    pub(crate) namespaces: usize,
+    /// Whether a deletion is unfinished. Repeat the DELETE to finish it, or the PUT to abort it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) deleting: bool,
+}
+
+impl Placement {
+    /// Returns the state of a region, or `None` if it is not a member.
+    pub(crate) fn state(&self, region: &str) -> Option<&str> {
+        let member = self.regions.iter().find(|member| member.name == region)?;
+        Some(&member.state)
+    }
+}
+
+/// A region of a placement.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct PlacementRegion {
+    /// Region name.
+    pub(crate) name: String,
+    /// `joining`, `active`, `leaving` or `evicting`.
+    pub(crate) state: String,
+}
+
+/// The settings of a placement.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct PlacementDefinition {
+    /// The regions that store the data. Must match the regions of an existing placement.
+    #[schema(value_type = Vec<String>)]
+    regions: Vec<RegionId>,
+    /// `proxy` or `redirect`. Defaults to the current mode, or else to `proxy`.
+    #[schema(value_type = Option<String>)]
+    transit: Option<Transit>,
+    /// A power of two that cannot be changed later. Defaults to 16, or to the cluster's partition
+    /// count if that is lower.
+    #[schema(value_type = Option<u32>)]
+    partitions: Option<PartitionCount>,
+}
+
+fn describe(api: &ClusterApi, placement: &placement::Placement) -> Placement {
+    let regions = placement.members.iter().map(|member| PlacementRegion {
+        name: member.region.to_string(),
+        state: member.state.to_string(),
+    });
+    Placement {
+        name: placement.id.name,
+        transit: placement.transit.to_string(),
+        partitions: placement.partitions.get(),
+        regions: regions.collect(),
+        namespaces: api.namespaces.bindings.bound_to(placement.id.name).len(),
+        deleting: placement.deleting.is_some(),
+    }
+}
+
+async fn list(api: &ClusterApi) -> HttpResult {
+    let placements = api.placement_admin.peers.list().placements().iter();
+    let placements = placements.map(|placement| describe(api, placement)).collect();
+    Ok(responses::json(&Placements { placements }))
+}
+
+async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let placement = api.placement_admin.get(path::name(http.params[0])?)?;
+    Ok(responses::json(&describe(api, placement)))
+}
+
+async fn put(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (name, body) = (
+        path::name(http.params[0])?,
+        parse_object::<PlacementDefinition>(http.body)?,
+    );
+    let timeout = DataHeaders::parse(&api.sessions, http)?.timeout;
+    let deadline = Instant::now() + timeout.unwrap_or(CREATE_TIMEOUT);
+    let (regions, options) = (
+        body.regions.into_iter().collect(),
+        (body.transit, body.partitions),
+    );
+    api.placement_admin.put(name, &regions, options, deadline).await?;
+    get(api, http).await
+}
+
+async fn delete(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    api.placement_admin
+        .delete(path::name(http.params[0])?, deadline(api, http)?)
+        .await?;
+    Ok(responses::no_content())
+}
+
+async fn add_region(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (name, region) = (path::name(http.params[0])?, path::region(http.params[1])?);
+    api.placement_admin
+        .add_region(name, region, deadline(api, http)?)
+        .await?;
+    get(api, http).await
+}
+
+async fn remove_region(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let (name, region) = (path::name(http.params[0])?, path::region(http.params[1])?);
+    let (is_forced, deadline) = (http.query.flag("force")?, deadline(api, http)?);
+    api.placement_admin
+        .remove_region(name, region, is_forced, deadline)
+        .await?;
+    get(api, http).await
+}

@@ -1,0 +1,95 @@
+//! Endpoints that make a region a primary or a secondary.
+
+use super::regions::{self, Regions};
+use crate::api::endpoints::Parameter::{Choice, Number, Text};
+use crate::api::endpoints::Verb::Post;
+use crate::api::endpoints::{Endpoint, Handler, Parameter, json};
+use crate::api::http_request::HttpRequest;
+use crate::api::path;
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::state::ClusterApi;
+use crate::model::ids::RegionId;
+use crate::model::region_list::{Secondary, TAKEOVER_AFTER_MS};
+
+pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Post,
+        "/v1/cluster/regions/{region}/promote",
+        "Makes a region a primary, which executes the writes of its clients.",
+        Handler::Operators("region.promote", |api, http| Box::pin(set_role(api, http, false))),
+    )
+    .query(&[Text(
+        "force",
+        "If `true`, does not require a majority of regions. Use only if the unreachable regions are down",
+    )])
+    .responses(200, "The region is a primary", json::<Regions>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/regions/{region}/demote",
+        "Makes a region a secondary, which serves reads and forwards writes, or replaces the \
+         settings of a secondary. The region's homes move to a primary in the background.",
+        Handler::Operators("region.demote", |api, http| Box::pin(set_role(api, http, true))),
+    )
+    .query(&[PRIMARY, TAKEOVER])
+    .responses(200, "The region is a secondary", json::<Regions>()),
+];
+
+pub(super) const ROLE: Parameter = Choice(
+    "role",
+    "Role of the region. Defaults to its role in this node's regions.toml, or else to `primary`",
+    &["primary", "secondary"],
+);
+pub(super) const PRIMARY: Parameter =
+    Text("primary", "The primary that the secondary prefers for its writes");
+pub(super) const TAKEOVER: Parameter = Number(
+    "takeover_after_ms",
+    "Time without an available primary after which the secondary executes writes itself. By \
+     default, the secondary never takes over",
+);
+
+fn settings(http: &HttpRequest<'_>) -> Result<Secondary, Problem> {
+    let takeover_after_ms = http.query.number("takeover_after_ms")?;
+    if takeover_after_ms.is_some_and(|ms| !TAKEOVER_AFTER_MS.contains(&ms)) {
+        let (min, max) = TAKEOVER_AFTER_MS.into_inner();
+        return Err(Problem::invalid(format!(
+            "takeover_after_ms is out of range: use {min} to {max}"
+        )));
+    }
+    let primary = http.query.text("primary").map(str::parse::<RegionId>).transpose();
+    Ok(Secondary {
+        primary: primary.map_err(|error| Problem::invalid(format!("in the query: {error}")))?,
+        takeover_after_ms,
+    })
+}
+
+/// Returns the settings of a new region, or `None` if the region joins as a primary.
+pub(super) fn for_new_region(
+    api: &ClusterApi,
+    http: &HttpRequest<'_>,
+    region: RegionId,
+) -> Result<Option<Secondary>, Problem> {
+    let settings = settings(http)?;
+    match http.query.text("role") {
+        Some("secondary") => Ok(Some(settings)),
+        _ if settings != Secondary::default() => Err(Problem::invalid(
+            "`primary` and `takeover_after_ms` apply only to a secondary: add `role=secondary`",
+        )),
+        Some("primary") => Ok(None),
+        Some(_) => Err(Problem::invalid(
+            "the role is not valid: use `primary` or `secondary`",
+        )),
+        None => Ok(api.settings.secondaries.get(&region).copied()),
+    }
+}
+
+async fn set_role(api: &ClusterApi, http: &HttpRequest<'_>, is_secondary: bool) -> HttpResult {
+    let (region, deadline) = (path::region(http.params[0])?, regions::deadline(api, http)?);
+    let (secondary, is_forced) = match is_secondary {
+        true => (Some(settings(http)?), false),
+        false => (None, http.query.flag("force")?),
+    };
+    api.region_admin
+        .set_role(region, secondary, is_forced, deadline)
+        .await?;
+    regions::list(api).await
+}

@@ -1,0 +1,85 @@
+//! `atoll bucket logging`: shows and changes a bucket's server access logging.
+
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+
+use crate::cli::client::s3::{Logging, S3Client};
+use crate::cli::client_command::Context;
+use crate::cli::error::CliError;
+use crate::model::policy::LOG_SERVICE;
+
+/// Arguments of `bucket logging`.
+#[derive(Debug, Args)]
+pub(super) struct LoggingArgs {
+    name: String,
+    /// Enable logging, and deliver the logs to this bucket
+    #[arg(long, value_name = "BUCKET")]
+    target: Option<String>,
+    /// Prefix for the keys of the log objects
+    #[arg(long, requires = "target")]
+    prefix: Option<String>,
+    /// Partition the keys by source bucket and by this date
+    #[arg(long, value_enum, value_name = "DATE", requires = "target")]
+    partition_by: Option<PartitionDate>,
+    /// Add a statement that allows the delivery to the target's bucket policy
+    #[arg(long, requires = "target")]
+    grant: bool,
+    /// Disable logging
+    #[arg(long, conflicts_with = "target")]
+    disable: bool,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum PartitionDate {
+    /// The date of the logged requests
+    EventTime,
+    /// The date on which the log object is written
+    DeliveryTime,
+}
+
+pub(super) async fn run(args: LoggingArgs, s3: &S3Client, context: &mut Context) -> Result<(), CliError> {
+    if args.disable {
+        return Ok(s3.set_logging(&args.name, None).await?);
+    }
+    let Some(target) = args.target else {
+        let logging = s3.logging(&args.name).await?;
+        let label = logging
+            .as_ref()
+            .map_or_else(|| "disabled".to_owned(), Logging::to_string);
+        return context.show(&json!({ "logging": logging }), &label);
+    };
+    let logging = Logging {
+        target,
+        prefix: args.prefix.unwrap_or_default(),
+        partition_by: args.partition_by.map(|date| format!("{date:?}")),
+    };
+    if args.grant {
+        let policy = s3.policy(&logging.target).await?;
+        let policy = with_grant(policy, &args.name, &logging);
+        s3.set_policy(&logging.target, &policy).await?;
+    }
+    Ok(s3.set_logging(&args.name, Some(&logging)).await?)
+}
+
+/// Returns the target's policy with a statement that accepts the logs of `source`.
+fn with_grant(policy: Option<Value>, source: &str, logging: &Logging) -> Value {
+    let grant = json!({
+        "Effect": "Allow",
+        "Principal": { "Service": LOG_SERVICE },
+        "Action": "s3:PutObject",
+        "Resource": format!("arn:aws:s3:::{}/{}*", logging.target, logging.prefix),
+        "Condition": { "ArnLike": { "aws:SourceArn": format!("arn:aws:s3:::{source}") } },
+    });
+    let mut policy = policy
+        .filter(Value::is_object)
+        .unwrap_or_else(|| json!({ "Version": "2012-10-17", "Statement": [] }));
+    let mut statements = match policy["Statement"].take() {
+        Value::Array(statements) => statements,
+        statement => vec![statement],
+    };
+    if !statements.contains(&grant) {
+        statements.push(grant);
+    }
+    policy["Statement"] = statements.into();
+    policy
+}

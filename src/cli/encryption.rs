@@ -1,0 +1,105 @@
+//! `atoll encryption`: the state of encryption at rest, and rotation of the root key.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use indicatif::HumanBytes;
+use serde_json::{Value, json};
+
+use crate::api::v1::cluster::encryption::NodeEncryption;
+use crate::cli::client::{Client, WithRawJson};
+use crate::cli::client_command::Context;
+use crate::cli::endpoints::SurveyArgs;
+use crate::cli::error::{CliError, Outcome};
+use crate::cli::survey::{self, RegionInfo, SurveyResult};
+use crate::cli::text;
+use crate::node::add_root_key;
+use crate::ports::error_chain;
+
+/// Subcommands of `encryption`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum EncryptionCommand {
+    /// Show the root key of each node, and the data that is not encrypted yet
+    #[command(
+        after_help = "Only the nodes named by --config or --endpoint are queried. The exit code is 0 if all of them have encrypted all their data and can use their root key."
+    )]
+    Status(SurveyArgs),
+    /// Wrap each node's data key with the current version of its root key
+    #[command(
+        after_help = "Nodes also do this every minute. No data is rewritten. Keep the old version of the root key until this command has succeeded for all nodes."
+    )]
+    Rewrap {
+        #[command(flatten)]
+        survey: SurveyArgs,
+        /// Proceed even if the previous root key is lost. Running nodes have their data keys in
+        /// memory
+        #[arg(long)]
+        force: bool,
+    },
+    /// Create a root key file, or add a new current key to an existing file
+    NewKey {
+        /// The file that `key_file` in the `encryption` table names
+        file: PathBuf,
+    },
+}
+
+impl RegionInfo for WithRawJson<NodeEncryption> {
+    fn region(&self) -> Option<&str> {
+        Some(&self.1.region)
+    }
+}
+
+type Report = SurveyResult<WithRawJson<NodeEncryption>>;
+
+/// Runs `encryption`.
+pub(crate) async fn run(command: EncryptionCommand, context: &mut Context) -> Result<Outcome, CliError> {
+    let (args, rewrap) = match command {
+        EncryptionCommand::Status(args) => (args, None),
+        EncryptionCommand::Rewrap { survey, force } => (survey, Some(force)),
+        EncryptionCommand::NewKey { file } => {
+            let added = add_root_key(&file).await;
+            let name = added.map_err(|error| CliError::Input(error_chain(&error)))?;
+            let message = format!(
+                "added the root key {name} to {}\nKeep a copy in a safe place. Without the root key, \
+                 a node's data cannot be read.",
+                file.display()
+            );
+            context.show(&json!({ "root_key": name }), &message)?;
+            return Ok(Outcome::from(true));
+        }
+    };
+    let nodes = survey::prepare(&args, context).await?;
+    let query = async |client: &Client, _: Option<&str>| match rewrap {
+        Some(force) => client.rewrap(force).await,
+        None => client.encryption().await,
+    };
+    let reports: Vec<Report> = survey::query_all(&nodes, query).await;
+    let json: Vec<Value> = reports
+        .iter()
+        .map(|report| report.to_json("encryption"))
+        .collect();
+    let lines: Vec<String> = reports.iter().map(format_report).collect();
+    context.show(&json, &lines.join("\n"))?;
+    let is_done = |node: &NodeEncryption| {
+        node.root_key.is_some() && node.error.is_none() && (rewrap.is_some() || node.unencrypted_bytes == 0)
+    };
+    let is_done = |report: &Report| report.result.as_ref().is_ok_and(|(_, node)| is_done(node));
+    Ok(Outcome::from(reports.iter().all(is_done)))
+}
+
+fn format_report(report: &Report) -> String {
+    let node = match &report.result {
+        Ok((_, node)) => node,
+        Err(error) => return survey::failure_line(&report.endpoint.name(), error),
+    };
+    let state = match (&node.root_key, node.unencrypted_bytes) {
+        (None, _) => "not encrypted: add [encryption] to regions.toml and restart the node".to_owned(),
+        (Some(key), 0) => format!("encrypted, root key {key}"),
+        (Some(key), bytes) => format!("encrypting, {} left, root key {key}", HumanBytes(bytes)),
+    };
+    let error = node
+        .error
+        .as_ref()
+        .map(|error| format!("; a restart might fail: {error}"));
+    text::escape(&format!("{}  {state}{}", node.node, error.unwrap_or_default())).to_string()
+}

@@ -1,0 +1,417 @@
+//! Manages the named keys that wrap the data keys of SSE-KMS objects (decision 0088).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+
+use crate::admission::Admission;
+use crate::auth::envelope::Secret;
+use crate::auth::{self, AuthKey};
+use crate::catalog::access::AccessCatalog;
+use crate::catalog::kms_keys::{self, StoredKey};
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::coordinator::confirmations::Confirmations;
+use crate::coordinator::executor::Executor;
+use crate::coordinator::regions::Regions;
+use crate::coordinator::response::no_response_error;
+use crate::coordinator::settings::BEST_EFFORT_TIMEOUT;
+use crate::coordinator::settings_store::{SettingsStore, store_settings};
+use crate::model::change::Content;
+use crate::model::errors::RegionError;
+use crate::model::ids::{KmsKeyName, Namespace, Tenant};
+use crate::model::limits;
+use crate::model::request::{Operation, Precondition, Query, WriteRequest};
+use crate::model::results::QueryResult;
+use crate::model::sse::{DEFAULT_KEY, KmsKeyId};
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::storage::Database;
+use crate::telemetry::counts::NodeCounters;
+use crate::wire::kms::{self, KmsRecord};
+
+/// Timeout for each step of a change.
+const STEP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+
+/// The reason that a KMS key cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum KmsError {
+    #[error("KMS key {0} does not exist: create it with `atoll kms create {0}`")]
+    NotFound(KmsKeyName),
+    #[error("KMS key {0} is disabled: enable it with `atoll kms enable {0}`")]
+    Disabled(KmsKeyName),
+    #[error("KMS key {0} was destroyed: its objects can only be deleted")]
+    Destroyed(KmsKeyName),
+    #[error(transparent)]
+    Region(#[from] RegionError),
+}
+
+/// Stores KMS keys and decrypts their secrets. A `tenant` of `None` selects the keys of the buckets
+/// that have no tenant.
+pub(crate) struct KmsKeys {
+    pub(crate) database: Database,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) access: Arc<AccessCatalog>,
+    pub(crate) counters: Arc<NodeCounters>,
+    pub(crate) regions: Arc<Regions>,
+    pub(crate) settings_store: Arc<SettingsStore>,
+    pub(crate) confirmations: Arc<Confirmations>,
+    pub(crate) executor: Arc<Executor>,
+    /// Held from the check that a name is unused until the key is stored.
+    pub(crate) create_lock: Arc<Mutex<()>>,
+}
+
+/// Returns the associated data that binds a sealed secret to its record.
+fn identity(tenant: Option<Tenant>, name: KmsKeyName, id: KmsKeyId) -> String {
+    format!("kms/{}/{name}/{id}", tenant.as_ref().map_or("", Tenant::as_str))
+}
+
+/// Runs one step that waits for the other nodes of this region.
+async fn step<T>(work: impl Future<Output = Result<T, RegionError>>) -> Result<T, RegionError> {
+    timeout(STEP_TIMEOUT, Box::pin(work)).await.map_err(|_| {
+        let reason = "the operation on a KMS key timed out and may still be applied: repeat the request";
+        no_response_error(reason.to_owned(), true, true)
+    })?
+}
+
+impl KmsKeys {
+    /// Lists a tenant's keys from this node's replica, or only the secrets of the key `name`.
+    pub(crate) async fn list(
+        &self,
+        tenant: Option<Tenant>,
+        name: Option<KmsKeyName>,
+    ) -> Result<Vec<StoredKey>, RegionError> {
+        let name = name.map(|name| format!("{name}/")).unwrap_or_default();
+        let prefix = self.namespaces.kms_prefix(tenant) + &name;
+        Ok(self
+            .database
+            .run(move |store| kms_keys::list(store, &prefix))
+            .await??)
+    }
+
+    /// Like [`Self::list`], but includes the changes that any node of this region has made.
+    async fn current(
+        &self,
+        tenant: Option<Tenant>,
+        name: Option<KmsKeyName>,
+    ) -> Result<Vec<StoredKey>, RegionError> {
+        step(self.settings_store.catch_up()).await?;
+        self.list(tenant, name).await
+    }
+
+    async fn find(
+        &self,
+        tenant: Option<Tenant>,
+        name: KmsKeyName,
+        matches: impl Fn(&StoredKey) -> bool,
+    ) -> Result<Option<StoredKey>, RegionError> {
+        let local = self.list(tenant, Some(name)).await?.into_iter().find(&matches);
+        match local {
+            Some(key) => Ok(Some(key)),
+            None => Ok(self.current(tenant, Some(name)).await?.into_iter().find(matches)),
+        }
+    }
+
+    /// Returns the secret for a new object. Creates the tenant's default key if necessary.
+    pub(crate) async fn for_writing(
+        &self,
+        tenant: Option<Tenant>,
+        name: KmsKeyName,
+        admission: &Admission,
+    ) -> Result<(KmsKeyId, Secret), KmsError> {
+        let key = match self.find(tenant, name, |key| key.secret.is_some()).await? {
+            Some(key) => key,
+            None if name.as_str() == DEFAULT_KEY => self.create(tenant, name, admission).await?,
+            None => return Err(KmsError::NotFound(name)),
+        };
+        Ok((key.id, self.open(tenant, &key)?))
+    }
+
+    /// Returns the secret with which an existing object was encrypted.
+    pub(crate) async fn for_reading(
+        &self,
+        tenant: Option<Tenant>,
+        (name, id): (KmsKeyName, KmsKeyId),
+    ) -> Result<Secret, KmsError> {
+        // Objects and keys are in different partitions, so an object can arrive first.
+        let key = self
+            .find(tenant, name, |key| key.id == id)
+            .await?
+            .ok_or_else(|| {
+                RegionError::unavailable(format!(
+                    "KMS key {name} has not been replicated to this region: try again; if the object was \
+                 restored from a backup, restore it into its original tenant"
+                ))
+            })?;
+        self.open(tenant, &key)
+    }
+
+    fn open(&self, tenant: Option<Tenant>, key: &StoredKey) -> Result<Secret, KmsError> {
+        match key.secret {
+            None => Err(KmsError::Destroyed(key.name)),
+            Some(_) if key.is_disabled => Err(KmsError::Disabled(key.name)),
+            Some(_) => Ok(self.reveal(tenant, key, |secret| Secret::new(secret.into()))?),
+        }
+    }
+
+    /// Decrypts the secret of a key that is not destroyed, and passes it to `read`.
+    pub(crate) fn reveal<T>(
+        &self,
+        tenant: Option<Tenant>,
+        key: &StoredKey,
+        read: impl FnOnce(&str) -> T,
+    ) -> Result<T, RegionError> {
+        let (auth_key, identity) = (self.auth_key()?, identity(tenant, key.name, key.id));
+        let sealed = key.secret.as_ref().ok_or_else(RegionError::unexpected)?;
+        auth_key.reveal(identity, sealed, read).ok_or_else(|| {
+            RegionError::unavailable(format!(
+                "KMS key {} cannot be decrypted with this node's auth.key: install a file that contains \
+                 the original version {}",
+                key.name, sealed.version
+            ))
+        })
+    }
+
+    fn auth_key(&self) -> Result<&AuthKey, RegionError> {
+        self.access.rules.auth_key.as_deref().ok_or_else(|| {
+            let detail = "KMS keys require auth.key: run `atoll key init`, copy the file to all nodes, and \
+                          restart them";
+            RegionError::Invalid(detail.to_owned())
+        })
+    }
+
+    /// Creates a key, or returns the existing key with this name.
+    pub(crate) async fn create(
+        &self,
+        tenant: Option<Tenant>,
+        name: KmsKeyName,
+        admission: &Admission,
+    ) -> Result<StoredKey, RegionError> {
+        let auth_key = self.auth_key()?;
+        let key = step(async {
+            let _guard = self.create_lock.lock().await;
+            let keys = self.current(tenant, None).await?;
+            if let Some(key) = keys.iter().find(|key| key.name == name && key.secret.is_some()) {
+                return Ok(key.clone());
+            }
+            if keys.len() >= limits::KMS_KEYS_MAX {
+                return Err(RegionError::Conflict(format!(
+                    "KMS key {name} was not created, because a tenant is limited to {} keys, including \
+                     destroyed keys: use an existing key",
+                    limits::KMS_KEYS_MAX
+                )));
+            }
+            let id = KmsKeyId::new(self.clock.now(), u64::from_le_bytes(auth::random()));
+            let key = StoredKey {
+                name,
+                id,
+                secret: Some(auth_key.seal(identity(tenant, name, id), &auth::new_secret())),
+                is_disabled: false,
+            };
+            self.store(tenant, &key, admission).await.map(|()| key)
+        });
+        let key = key.await?;
+        let deadline = Instant::now() + BEST_EFFORT_TIMEOUT;
+        Box::pin(self.confirmations.confirm_where_reachable(deadline, admission)).await;
+        Ok(key)
+    }
+
+    /// Disables or enables a key in every region.
+    pub(crate) async fn set_disabled(
+        &self,
+        tenant: Option<Tenant>,
+        name: KmsKeyName,
+        is_disabled: bool,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        if !self
+            .current(tenant, Some(name))
+            .await?
+            .iter()
+            .any(|key| key.secret.is_some())
+        {
+            return Err(not_found(name));
+        }
+        let marker = [(KmsRecord::Disabled, is_disabled.then(Vec::new))];
+        self.write(tenant, name, marker, admission).await?;
+        self.confirm(name, admission).await
+    }
+
+    /// Deletes all secrets of a key in every region.
+    pub(crate) async fn destroy(
+        &self,
+        tenant: Option<Tenant>,
+        name: KmsKeyName,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        // Another region may have created a locked bucket, or a second secret with this name. The
+        // barrier covers all partitions, so its namespace is arbitrary.
+        let namespace = Namespace::from_stored("kms-keys").expect("the name is valid");
+        let subrequests = self.executor.subrequests(admission);
+        Box::pin(
+            self.regions
+                .catch_up_with_all_regions(&namespace, STEP_TIMEOUT, subrequests),
+        )
+        .await?;
+        let keys = self.current(tenant, Some(name)).await?;
+        if keys.is_empty() {
+            return Err(not_found(name));
+        }
+        Box::pin(self.check_no_locks(tenant, name)).await?;
+        for key in keys {
+            let destroyed = StoredKey { secret: None, ..key };
+            self.store(tenant, &destroyed, admission).await?;
+        }
+        self.write(tenant, name, [(KmsRecord::Disabled, None)], admission)
+            .await?;
+        self.confirm(name, admission).await
+    }
+
+    /// Fails if the tenant has a bucket with Object Lock in any engine.
+    async fn check_no_locks(&self, tenant: Option<Tenant>, name: KmsKeyName) -> Result<(), RegionError> {
+        let (mut summaries, placements) = (
+            Vec::from_iter(self.namespaces.summaries(tenant)),
+            &self.executor.placements,
+        );
+        for (placement, result) in placements.survey(tenant, Query::Summaries(tenant)).await {
+            match result {
+                Some(QueryResult::Summaries(found)) => summaries.extend(found),
+                _ if placements.regions(placement).is_empty() => {}
+                _ => {
+                    return Err(RegionError::unavailable(format!(
+                        "KMS key {name} was not destroyed, because placement {placement} may have locked \
+                         objects and is unreachable: try again"
+                    )));
+                }
+            }
+        }
+        let locked = summaries.iter().find(|(bucket, summary)| {
+            bucket.tenant() == tenant
+                && summary
+                    .bucket
+                    .as_ref()
+                    .is_some_and(|bucket| bucket.has_object_lock)
+        });
+        locked.map_or(Ok(()), |(bucket, _)| {
+            Err(RegionError::Conflict(format!(
+                "KMS key {name} was not destroyed, because bucket {} has Object Lock enabled: disable \
+                 the key instead, or delete the bucket first",
+                bucket.unqualified_name()
+            )))
+        })
+    }
+
+    /// Encrypts the keys of all tenants with the newest version of `auth.key`, and returns their
+    /// number.
+    pub(crate) async fn reseal(&self, admission: &Admission) -> Result<usize, RegionError> {
+        let (auth_key, mut count) = (self.auth_key()?, 0);
+        step(self.settings_store.catch_up()).await?;
+        for tenant in self.database.run(kms_keys::tenants).await?? {
+            for listed in self.list(tenant, None).await? {
+                // Read the key again, because it may have been destroyed in the meantime.
+                let key = self.find(tenant, listed.name, |key| key.id == listed.id).await?;
+                let Some(key) = key.filter(|key| key.secret.is_some()) else {
+                    continue;
+                };
+                let identity = identity(tenant, key.name, key.id);
+                let sealed = self.reveal(tenant, &key, |secret| auth_key.seal(identity, secret))?;
+                let record = [(KmsRecord::Secret(key.id), Some(kms::encode_secret(&sealed)))];
+                self.write(tenant, key.name, record, admission).await?;
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+
+    /// Stores the keys from a backup that this cluster has no record of. A key that was destroyed
+    /// in this cluster therefore stays destroyed.
+    pub(crate) async fn import(
+        &self,
+        tenant: Option<Tenant>,
+        keys: Vec<StoredKey>,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        let live = self.current(tenant, None).await?;
+        for key in keys
+            .iter()
+            .filter(|key| live.iter().all(|live| live.id != key.id))
+        {
+            if key.is_disabled && live.iter().all(|live| live.name != key.name) {
+                let marker = [(KmsRecord::Disabled, Some(Vec::new()))];
+                self.write(tenant, key.name, marker, admission).await?;
+            }
+            self.store(tenant, key, admission).await?;
+        }
+        Ok(())
+    }
+
+    /// Stores a key's secret, or replaces the secret with a marker if the key is destroyed.
+    async fn store(
+        &self,
+        tenant: Option<Tenant>,
+        key: &StoredKey,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        let secret = (
+            KmsRecord::Secret(key.id),
+            key.secret.as_ref().map(kms::encode_secret),
+        );
+        let marker = key
+            .secret
+            .is_none()
+            .then(|| (KmsRecord::Destroyed(key.id), Some(Vec::new())));
+        let records: Vec<_> = marker.into_iter().chain([secret]).collect();
+        self.write(tenant, key.name, records, admission).await
+    }
+
+    /// Writes records of one key atomically. A payload of `None` deletes the record.
+    async fn write(
+        &self,
+        tenant: Option<Tenant>,
+        name: KmsKeyName,
+        records: impl IntoIterator<Item = (KmsRecord, Option<Vec<u8>>)>,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        let (prefix, mut writes) = (self.namespaces.kms_prefix(tenant), Vec::new());
+        for (kind, payload) in records {
+            let operation = match payload {
+                Some(payload) => Operation::PutRegister {
+                    content: Content {
+                        content_type: "application/octet-stream".to_owned(),
+                        payload: payload.into(),
+                        expires_at: None,
+                    },
+                    context: None,
+                },
+                None => Operation::DeleteRegister { context: None },
+            };
+            let record = kms::record_of(&prefix, name, kind);
+            writes.push(WriteRequest::new(
+                record.namespace,
+                record.key,
+                Precondition::None,
+                operation,
+            ));
+        }
+        step(store_settings(writes, None, self.executor.subrequests(admission))).await
+    }
+
+    /// Waits until every region enforces the changes that were made in this region.
+    async fn confirm(&self, name: KmsKeyName, admission: &Admission) -> Result<(), RegionError> {
+        let confirming = self
+            .confirmations
+            .confirm_settings(Instant::now() + STEP_TIMEOUT, admission);
+        Box::pin(confirming).await.map_err(|regions| RegionError::Unavailable {
+            reason: format!(
+                "KMS key {name} was changed, but {regions} did not confirm the change: repeat the request \
+                 until it succeeds"
+            ),
+            outcome_unknown: true,
+        })
+    }
+}
+
+fn not_found(name: KmsKeyName) -> RegionError {
+    RegionError::NotFound(format!("there is no KMS key named {name}: see `atoll kms list`"))
+}

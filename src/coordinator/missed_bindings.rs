@@ -1,0 +1,81 @@
+//! Delays the first write to a name until this node has the bindings that it may have missed
+//! (decision 0086).
+//!
+//! Every region confirms a binding, but a node can still be unaware of it: the node was partitioned
+//! from its region, its region was joining the cluster, or its disk was restored from a snapshot.
+//! A global write from such a node would replicate placed data to all regions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout_at};
+
+use crate::catalog::quotas::Quotas;
+use crate::coordinator::execution::{Execution, POLL_INTERVAL};
+use crate::coordinator::regions::is_client_request;
+use crate::coordinator::replicas::Replicas;
+use crate::model::errors::RegionError;
+use crate::model::partition_set::PartitionScope;
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::request::Request;
+use crate::model::tick::Tick;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_region::PeerRegion;
+use crate::topology::peer_regions::PeerRegions;
+
+/// Time after startup for which first writes wait for the other regions to connect. After this
+/// time, an isolated region accepts them.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Brings the global engine's bindings up to date.
+pub(crate) struct MissedBindings {
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) started_at: Tick,
+}
+
+impl MissedBindings {
+    /// Returns whether a missed binding could apply to the request. Only a name without data can be
+    /// bound, so writes to existing namespaces never wait. A pin stores no client data.
+    pub(super) fn may_affect(&self, request: &Request) -> bool {
+        self.peers.has_placements()
+            && request.is_write()
+            && !request.is_pin()
+            && is_client_request(request)
+            && !self.quotas.in_region(&request.namespace).has_data()
+    }
+
+    /// Waits until the system partition, which stores the bindings, has all changes that this region
+    /// has committed or a reachable region has reported. Sends no request to another region.
+    pub(super) async fn catch_up(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+        let catching_up = async {
+            let system = PartitionScope::Partition(SYSTEM_PARTITION);
+            self.replicas.catch_up_with_region(system).await?;
+            for peer in self.peers.voters() {
+                self.catch_up_with(peer).await;
+            }
+            Ok(())
+        };
+        let cause = "the namespace is empty and may have a placement, but this region did not \
+                     receive the latest settings";
+        let caught_up = timeout_at(execution.deadline, catching_up).await;
+        caught_up.map_err(|_| execution.timeout_error(cause))?
+    }
+
+    async fn catch_up_with(&self, peer: &PeerRegion) {
+        let is_starting = || self.clock.tick().duration_since(self.started_at) < CONNECT_TIMEOUT;
+        while is_starting() && peer.watermark(SYSTEM_PARTITION).is_empty() {
+            sleep(POLL_INTERVAL).await;
+        }
+        let reported = peer.watermark(SYSTEM_PARTITION);
+        while self.partitions.missing(SYSTEM_PARTITION, &reported) > 0
+            && peer.is_reachable(self.clock.tick(), self.peers.timeout_ms())
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,376 @@
+//! Runs metadata requests in any engine, on this node or in a region of the engine's placement.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join_all};
+use parking_lot::RwLock;
+use tokio::time::{Instant, timeout};
+
+use crate::catalog::access::AccessCatalog;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::coordinator::execution::system_query;
+use crate::coordinator::executor::Executor;
+use crate::coordinator::membership::Membership;
+use crate::coordinator::regions::RegionRoute;
+use crate::model::access::Principal;
+use crate::model::binding::{Assignment, BindingChange, BindingState, Location, location_name};
+use crate::model::bucket::BucketChange;
+use crate::model::errors::RegionError;
+use crate::model::ids::{Namespace, RegionId, Tenant};
+use crate::model::limits;
+use crate::model::namespace::NamespaceChange;
+use crate::model::placement::{Placement, PlacementName};
+use crate::model::request::{Action, Origin, Query, Request};
+use crate::model::results::QueryResult;
+use crate::model::session::SessionToken;
+use crate::ports::back_reference::BackReference;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::topology::peer_regions::PeerRegions;
+use crate::wire::requests::PeerRequest;
+
+/// Maximum wait for a placement's part of a listing. Allows for intercontinental round trips.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The response to [`PeerRequest::ExecuteIn`]. `None` if the node does not serve the placement.
+pub(super) type EngineResponse = Option<Result<QueryResult, RegionError>>;
+
+/// Connects the engines of one node. The catalogs and peers are those of the global engine.
+pub struct PlacementRouter {
+    pub(crate) region: RegionId,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) access: Arc<AccessCatalog>,
+    /// Weak, because every executor refers to the router.
+    pub(crate) engines: RwLock<BTreeMap<Location, BackReference<Executor>>>,
+    pub(crate) membership: OnceLock<BackReference<Membership>>,
+}
+
+impl PlacementRouter {
+    /// Makes an engine of this node available.
+    pub(crate) fn register(&self, location: impl Into<Location>, executor: &Arc<Executor>) {
+        self.engines
+            .write()
+            .insert(location.into(), BackReference::new(executor));
+    }
+
+    pub(crate) fn unregister(&self, placement: PlacementName) {
+        self.engines.write().remove(&Some(placement));
+    }
+
+    /// Returns whether the cluster has, or recently had, placements or bindings.
+    pub(crate) fn is_used(&self) -> bool {
+        self.peers.has_placements() || self.namespaces.bindings.is_used()
+    }
+
+    /// Returns `false` if a placement was deleted or has lost all of its regions.
+    pub(super) fn may_have_data(&self, placement: PlacementName) -> bool {
+        let found = self.peers.list().placement(&placement);
+        found.is_some_and(|placement| placement.linked().next().is_some())
+    }
+
+    /// Fetches the latest definitions of the placements from a majority of regions.
+    pub(super) async fn refresh(&self, deadline: Instant) -> Result<(), RegionError> {
+        let membership = self
+            .membership
+            .get()
+            .and_then(BackReference::upgrade)
+            .ok_or_else(|| unreachable_error(None))?;
+        membership.latest_list(deadline).await.map(drop)
+    }
+
+    pub(crate) fn exists(&self, placement: PlacementName) -> bool {
+        self.peers.list().placement(&placement).is_some()
+    }
+
+    /// Returns the regions that serve a placement, or none if the placement does not exist.
+    pub(crate) fn regions(&self, placement: PlacementName) -> Vec<RegionId> {
+        let found = self.peers.list().placement(&placement);
+        found.into_iter().flat_map(Placement::serving_regions).collect()
+    }
+
+    /// Returns the executor of an engine, if this node serves the engine's requests.
+    pub(super) fn local(&self, location: Location) -> Option<Arc<Executor>> {
+        let executor = self.engines.read().get(&location)?.upgrade();
+        executor.filter(|_| location.is_none_or(|name| self.regions(name).contains(&self.region)))
+    }
+
+    /// Waits until this node has the bindings that changed while it was down.
+    pub(crate) async fn catch_up(&self) -> Result<(), RegionError> {
+        let global = self.local(None).ok_or_else(|| unreachable_error(None))?;
+        if global.groups.has_current_configurations() {
+            return Ok(());
+        }
+        let limit = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+        let caught_up = timeout(limit, Box::pin(global.settings.settings_store.catch_up())).await;
+        caught_up.map_err(|_| {
+            RegionError::unavailable(
+                "this node has just started and did not receive the placements of namespaces: \
+                 nothing was changed; try again",
+            )
+        })?
+    }
+
+    /// Executes an authorized request in an engine. Only requests for settings and usage can run
+    /// in another region. The session token is ignored, because it belongs to one engine.
+    pub(crate) fn execute<'a>(
+        &'a self,
+        location: Location,
+        request: &'a Request,
+    ) -> BoxFuture<'a, Result<QueryResult, RegionError>> {
+        Box::pin(async move {
+            let request = Request {
+                session: SessionToken::default(),
+                origin: Origin::default(),
+                ..request.clone()
+            };
+            match (self.local(location), location) {
+                (Some(executor), _) => self.execute_locally(&executor, request).await,
+                (None, Some(placement)) => self.execute_remotely(placement, request).await,
+                (None, None) => Err(unreachable_error(None)),
+            }
+        })
+    }
+
+    pub(super) async fn execute_locally(
+        &self,
+        executor: &Executor,
+        mut request: Request,
+    ) -> Result<QueryResult, RegionError> {
+        let admission = match request.principal {
+            Principal::Store => executor.admitter.admit_unlimited()?,
+            principal => executor
+                .admitter
+                .admit(0, self.access.usage(principal).as_ref())?,
+        };
+        // A resyncing engine forwards the request to another region.
+        request.principal = forwardable(request.principal);
+        Ok(Box::pin(executor.execute(&request, &admission))
+            .await
+            .result?
+            .value)
+    }
+
+    async fn execute_remotely(
+        &self,
+        placement: PlacementName,
+        mut request: Request,
+    ) -> Result<QueryResult, RegionError> {
+        if !self.exists(placement) {
+            return Err(unknown_placement(placement));
+        }
+        request.principal = forwardable(request.principal);
+        let (started_at, mut last_error) = (Instant::now(), unreachable_error(Some(placement)));
+        let mut regions = self.regions(placement);
+        regions.sort_by_cached_key(|region| {
+            let peer = self.peers.region(region);
+            !peer.is_some_and(|peer| peer.is_reachable(self.clock.tick(), self.peers.timeout_ms()))
+        });
+        for region in regions {
+            let route = RegionRoute::new(region, format!("which serves placement {placement}"));
+            for connection in self.peers.connections(&region) {
+                let attempt = Box::new(request.after(started_at.elapsed()));
+                let (remaining, call) = (attempt.timeout, PeerRequest::ExecuteIn(placement, attempt));
+                let response = route
+                    .call::<EngineResponse>(connection.as_ref(), &call, remaining)
+                    .await;
+                match response.and_then(Option::transpose) {
+                    Ok(Some(result)) => return Ok(result),
+                    Ok(None) => {}
+                    Err(
+                        error @ RegionError::Unavailable {
+                            outcome_unknown: false,
+                            ..
+                        },
+                    ) => last_error = error,
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Err(last_error)
+    }
+
+    /// Runs a query in every placement that has namespaces of `tenant`, or any namespaces. The
+    /// result for an unavailable placement is `None`.
+    pub(crate) async fn survey(
+        &self,
+        tenant: Option<Tenant>,
+        query: Query,
+    ) -> Vec<(PlacementName, Option<QueryResult>)> {
+        let request = &Request {
+            timeout: SURVEY_TIMEOUT,
+            ..system_query(query)
+        };
+        let placements = self.namespaces.bindings.placements(tenant).into_iter();
+        join_all(placements.map(|name| async move { (name, self.execute(Some(name), request).await.ok()) }))
+            .await
+    }
+
+    /// Returns the location for a namespace that is configured without naming a placement: the
+    /// tenant's default if the namespace is new, and otherwise its current location.
+    pub(crate) async fn default_location(&self, namespace: &Namespace) -> Result<Location, RegionError> {
+        let current = self.namespaces.binding(namespace).location();
+        let allowed = self.namespaces.bindings.allowed(namespace);
+        let default = allowed.first().copied().unwrap_or(current);
+        if default == current || !allowed.contains(&current) {
+            return Ok(default);
+        }
+        if current.is_some() || self.namespaces.is_configured(namespace) {
+            return Ok(current);
+        }
+        let request = system_query(Query::Namespaces(Some(namespace.clone())));
+        let QueryResult::Namespaces(found) = self.execute(None, &request).await? else {
+            return Err(RegionError::unexpected());
+        };
+        Ok(default.filter(|_| !found.get(namespace).is_some_and(|usage| usage.has_data())))
+    }
+
+    /// Returns this node's view of the binding of a namespace or tenant.
+    pub(crate) async fn state(&self, namespace: &Namespace) -> Result<BindingState, RegionError> {
+        self.catch_up().await?;
+        Ok(self.namespaces.bindings.read(namespace, BindingState::clone))
+    }
+
+    /// Binds the namespace of an authorized request to `location`, without executing the request.
+    /// A caller that uses [`Self::default_location`] must read `state` first.
+    ///
+    /// # Errors
+    /// Fails with `Conflict` if the namespace has data or a bucket in another location, or if
+    /// another request has bound it elsewhere since `state` was read.
+    pub(crate) async fn bind(
+        &self,
+        state: BindingState,
+        location: Location,
+        request: &Request,
+    ) -> Result<(), RegionError> {
+        let current = &state.current;
+        let mut bucket = current.bucket.filter(|_| current.location() == location);
+        if let Action::Configure(change, _) = &request.action
+            && current.location() != location
+        {
+            let global = self.local(None).ok_or_else(|| unreachable_error(None))?;
+            global
+                .settings
+                .validate_before_binding(&request.namespace, change)?;
+        }
+        if let (Action::Configure(change, _), Some(placement)) = (&request.action, location) {
+            if let Some(BucketChange::Create(created)) = change.bucket.as_deref() {
+                bucket = Some(created.created);
+            }
+            if let Some(Some(home)) = change.home_region
+                && self.exists(placement)
+                && !self.regions(placement).contains(&home)
+            {
+                return Err(RegionError::Invalid(format!(
+                    "home_region {home} is not a region of placement {placement}; use one of the \
+                     placement's regions, or null"
+                )));
+            }
+        }
+        let locations = location.into_iter().map(Some).collect();
+        self.replace(
+            &request.namespace,
+            state,
+            Assignment { locations, bucket },
+            request,
+        )
+        .await
+    }
+
+    /// Changes the assignment of a namespace or tenant, with the principal and timeout of an
+    /// authorized request. Needs no other region if nothing changes.
+    pub(crate) async fn assign(
+        &self,
+        namespace: &Namespace,
+        to: Assignment,
+        template: &Request,
+    ) -> Result<(), RegionError> {
+        self.replace(namespace, self.state(namespace).await?, to, template)
+            .await
+    }
+
+    async fn replace(
+        &self,
+        namespace: &Namespace,
+        state: BindingState,
+        to: Assignment,
+        template: &Request,
+    ) -> Result<(), RegionError> {
+        // A resyncing region may be missing the state. For a namespace, `EngineScope::check_request`
+        // later detects an outdated binding, but a tenant has no such check.
+        let is_synced = !namespace.is_whole_tenant()
+            || self
+                .local(None)
+                .is_some_and(|global| !global.replicas.is_resyncing());
+        if is_synced && state.pending.is_none() && state.current.is_equivalent(&to) {
+            return Ok(());
+        }
+        let from = state.current.locations;
+        let change = NamespaceChange {
+            binding: Some(Box::new(BindingChange::Assign { from, to })),
+            claims_global_name: matches!(&template.action, Action::Configure(change, _) if change.claims_global_name),
+            ..NamespaceChange::default()
+        };
+        let request = Request {
+            timeout: template.timeout,
+            principal: forwardable(template.principal),
+            context: template.context.clone(),
+            ..Request::new(namespace.clone(), Action::Configure(change, None))
+        };
+        self.execute(None, &request).await.map(drop)
+    }
+
+    /// Releases the claim of a placed namespace to its bucket name. Returns `false` if the
+    /// namespace has no such claim, or still has a bucket or data.
+    pub(crate) async fn release_name(&self, holder: &Namespace) -> Result<bool, RegionError> {
+        let state = self.namespaces.bindings.read(holder, BindingState::clone);
+        let mut to = state.current.clone();
+        if to.bucket.take().is_none() {
+            return Ok(false);
+        }
+        let template = system_query(Query::Configuration(holder.clone()));
+        match self.replace(holder, state, to, &template).await {
+            Err(RegionError::Conflict(_)) => Ok(false),
+            released => released.map(|()| true),
+        }
+    }
+
+    /// Executes the authorized drop of a tenant in all of its placements. Must succeed before the
+    /// drop in the global engine, which discards the bindings.
+    pub(crate) async fn drop_tenant(&self, request: &Request) -> Result<(), RegionError> {
+        if self.is_used() {
+            self.catch_up().await?;
+        }
+        for placement in self.namespaces.bindings.placements(request.namespace.tenant()) {
+            if self.may_have_data(placement) {
+                self.execute(Some(placement), request).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Replaces `Principal::Store`, which other regions reject.
+fn forwardable(principal: Principal) -> Principal {
+    match principal {
+        Principal::Store => Principal::Operator,
+        client => client,
+    }
+}
+
+pub(super) fn unknown_placement(placement: PlacementName) -> RegionError {
+    RegionError::Invalid(format!(
+        "placement {placement} does not exist or is being deleted: use \"global\" or \
+         a name from `atoll placement list`"
+    ))
+}
+
+fn unreachable_error(location: Location) -> RegionError {
+    RegionError::unavailable(format!(
+        "no node that serves placement {} can be reached from here: try again, or use one of the \
+         placement's regions",
+        location_name(&location)
+    ))
+}

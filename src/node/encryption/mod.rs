@@ -1,0 +1,283 @@
+//! Envelope encryption of a node's data directory (decision 0087).
+//!
+//! A random *data key* encrypts the store, the chunks and the copies of placements. The file
+//! `data-key` holds it, wrapped by the *root key*. The data key stays in memory, so a running node
+//! does not depend on the root key.
+
+mod root_key;
+mod vault;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+pub use self::root_key::{KeyError, add_root_key};
+use self::root_key::{RootKey, WrappedKey, read_optional, write_durably};
+use crate::config::{ClusterConfig, EncryptionConfig};
+use crate::coordinator::encryption::{EncryptionAdmin, EncryptionView};
+use crate::model::ids::RegionId;
+use crate::node::metrics_page::Page;
+use crate::node::options::NodeOptions;
+use crate::ports::error_chain;
+use crate::storage::{Cipher, FileChunks, KeyBytes, is_encrypted, random_bytes};
+use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
+
+const FILE_NAME: &str = "data-key";
+/// Interval between checks of the root key. Each check sends two requests to Vault.
+const ROOT_KEY_INTERVAL: Duration = Duration::from_secs(60);
+/// Time limit for a check that an operator requests. Shorter than the timeout of the CLI.
+const REWRAP_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Interval between checks for unencrypted segments, which the start of a placement can add.
+const SEGMENT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The contents of the file `data-key`.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct DataKeyFile {
+    /// Lets `atoll verify` resolve the placeholder `{region}` before it can read the node's identity.
+    region: RegionId,
+    #[serde(flatten)]
+    wrapped: WrappedKey,
+}
+
+impl DataKeyFile {
+    async fn read(path: &Path) -> Result<Option<Self>, KeyError> {
+        let file = read_optional(path).await?.map(|text| serde_json::from_str(&text));
+        file.transpose().map_err(|_| KeyError::InvalidDataKey)
+    }
+}
+
+/// The configured root keys of a data directory.
+struct RootKeys {
+    current: Box<dyn RootKey>,
+    previous: Option<Box<dyn RootKey>>,
+}
+
+impl RootKeys {
+    fn new(config: &EncryptionConfig, region: RegionId, certificates: &Path) -> Self {
+        let build = |config| root_key::from_config(config, region, certificates);
+        Self {
+            current: build(&config.root_key),
+            previous: config.previous.as_ref().map(build),
+        }
+    }
+
+    /// Returns the data key, and whether only the previous root key can unwrap it.
+    async fn unwrap(&self, wrapped: &WrappedKey) -> Result<(KeyBytes, bool), KeyError> {
+        let (error, previous) = match (self.current.unwrap(wrapped).await, &self.previous) {
+            (Err(error), Some(previous)) => (error, previous),
+            (result, _) => return result.map(|key| (key, false)),
+        };
+        match previous.unwrap(wrapped).await {
+            Ok(key) => Ok((key, true)),
+            Err(other) if matches!(error, KeyError::WrongRootKey { .. }) => Err(other),
+            Err(_) => Err(error),
+        }
+    }
+}
+
+/// Returns the cipher of a stopped node's data directory.
+///
+/// # Errors
+/// Fails if the data key cannot be unwrapped.
+pub async fn load_cipher(
+    config: &EncryptionConfig,
+    data: &Path,
+    certificates: &Path,
+) -> Result<Arc<Cipher>, KeyError> {
+    let file = DataKeyFile::read(&data.join(FILE_NAME)).await?;
+    let file = file.ok_or(KeyError::InvalidDataKey)?;
+    let (key, _) = RootKeys::new(config, file.region, certificates)
+        .unwrap(&file.wrapped)
+        .await?;
+    Ok(Arc::new(Cipher::new(&key)))
+}
+
+/// The data key of a running node.
+pub(super) struct Encryption {
+    pub(super) cipher: Arc<Cipher>,
+    key: KeyBytes,
+    path: PathBuf,
+    region: RegionId,
+    root_keys: RootKeys,
+    /// Serializes the updates of the file.
+    rewrapping: tokio::sync::Mutex<()>,
+    /// The name of the root key in the file, and the error of the last check.
+    state: Mutex<(String, Option<String>)>,
+    /// The chunk stores of the node and of its placements.
+    chunks: Mutex<Vec<Weak<FileChunks>>>,
+}
+
+impl Encryption {
+    /// Unwraps the node's data key or creates one, and starts the workers. Returns `None` if
+    /// encryption is not configured.
+    pub(super) async fn start(
+        cluster: &ClusterConfig,
+        options: &NodeOptions,
+        storage: &Supervisor,
+    ) -> Result<Option<Arc<Self>>, KeyError> {
+        let Some(config) = &cluster.encryption else {
+            return Ok(None);
+        };
+        let (region, data) = (options.region, &options.data);
+        let (root_keys, path) = (
+            RootKeys::new(config, region, &options.certificates),
+            data.join(FILE_NAME),
+        );
+        let (key, root_key) = match DataKeyFile::read(&path).await? {
+            Some(file) => (
+                root_keys.unwrap(&file.wrapped).await?.0,
+                Some(file.wrapped.root_key),
+            ),
+            None if is_encrypted(data) => return Err(KeyError::InvalidDataKey),
+            None => (random_bytes(), None),
+        };
+        let is_new = root_key.is_none();
+        let encryption = Arc::new(Self {
+            cipher: Arc::new(Cipher::new(&key)),
+            key,
+            path,
+            region,
+            root_keys,
+            rewrapping: tokio::sync::Mutex::default(),
+            state: Mutex::new((root_key.unwrap_or_default(), None)),
+            chunks: Mutex::default(),
+        });
+        if is_new {
+            encryption
+                .store(encryption.root_keys.current.wrap(&key).await?)
+                .await?;
+        }
+        encryption.spawn_workers(storage);
+        Ok(Some(encryption))
+    }
+
+    /// Starts the workers that follow rotations of the root key and encrypt old segments.
+    fn spawn_workers(self: &Arc<Self>, storage: &Supervisor) {
+        let schedule = Schedule::every(ROOT_KEY_INTERVAL).first_after(Duration::ZERO);
+        storage.spawn_periodic(
+            Spec::new("root-key"),
+            schedule,
+            Arc::clone(self),
+            |this, _| async move {
+                // Clients are not affected, so a failure must not take the node out of service.
+                this.check_root_key(false).await.map_err(external)
+            },
+        );
+        let (spec, schedule) = (Spec::new("encryption"), Schedule::every(SEGMENT_INTERVAL));
+        storage.spawn_periodic(spec, schedule, Arc::clone(self), Self::encrypt_segments);
+    }
+
+    /// Includes a chunk store in the encryption of old segments.
+    pub(super) fn register(&self, chunks: &Arc<FileChunks>) {
+        let mut registered = self.chunks.lock();
+        registered.retain(|chunks| chunks.strong_count() > 0);
+        registered.push(Arc::downgrade(chunks));
+    }
+
+    fn chunk_stores(&self) -> Vec<Arc<FileChunks>> {
+        self.chunks.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    fn unencrypted_bytes(&self) -> u64 {
+        self.chunk_stores()
+            .iter()
+            .map(|chunks| chunks.unencrypted_bytes())
+            .sum()
+    }
+
+    async fn encrypt_segments(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
+        let total = self.unencrypted_bytes();
+        let mut remaining = total;
+        while remaining > 0 {
+            let started = Instant::now();
+            for chunks in self.chunk_stores() {
+                chunks.encrypt_some().await.map_err(external)?;
+            }
+            if std::mem::replace(&mut remaining, self.unencrypted_bytes()) == remaining {
+                return Err(external(
+                    "an unencrypted segment has a corrupt chunk: run `atoll verify`",
+                ));
+            }
+            activity.set_progress(total.saturating_sub(remaining), Some(total));
+            Throttle::HALF.pause(started).await;
+        }
+        Ok(())
+    }
+
+    /// Replaces the file, after checking that the node could restart with the new contents.
+    async fn store(&self, wrapped: WrappedKey) -> Result<(), KeyError> {
+        if self.root_keys.current.unwrap(&wrapped).await? != self.key {
+            return Err(KeyError::InvalidDataKey);
+        }
+        let (region, root_key) = (self.region, wrapped.root_key.clone());
+        let text = serde_json::to_string_pretty(&DataKeyFile { region, wrapped });
+        write_durably(&self.path, text.expect("the fields are strings") + "\n").await?;
+        tracing::info!(%root_key, "wrapped the data key");
+        self.state.lock().0 = root_key;
+        Ok(())
+    }
+
+    /// Checks that the node could restart, and moves the data key to the current root key. With
+    /// `force`, does so even if the stored data key cannot be unwrapped.
+    async fn check_root_key(&self, force: bool) -> Result<(), KeyError> {
+        let _guard = self.rewrapping.lock().await;
+        let checking = async {
+            let wrapped = self.root_keys.current.wrap(&self.key).await?;
+            // The key in memory replaces a file that was deleted or corrupted.
+            let (Ok(Some(stored)), false) = (DataKeyFile::read(&self.path).await, force) else {
+                return self.store(wrapped).await;
+            };
+            // A canceled check may have replaced the file.
+            self.state.lock().0.clone_from(&stored.wrapped.root_key);
+            // A root key that cannot unwrap the file may have been installed by mistake, and is not
+            // adopted. Reverting the mistake would otherwise lock the node out.
+            let (_, needs_previous) = self.root_keys.unwrap(&stored.wrapped).await?;
+            if needs_previous || stored.wrapped.root_key != wrapped.root_key {
+                self.store(wrapped).await?;
+            }
+            Ok(())
+        };
+        let result = checking.await;
+        self.state.lock().1 = result.as_ref().err().map(|error| error_chain(error));
+        result
+    }
+}
+
+#[async_trait]
+impl EncryptionAdmin for Encryption {
+    fn view(&self) -> EncryptionView {
+        let (root_key, error) = self.state.lock().clone();
+        EncryptionView {
+            root_key,
+            error,
+            unencrypted_bytes: self.unencrypted_bytes(),
+        }
+    }
+
+    async fn rewrap(&self, force: bool) {
+        // The check records its own errors.
+        if timeout(REWRAP_TIMEOUT, self.check_root_key(force)).await.is_err() {
+            self.state.lock().1 =
+                Some("the check of the root key timed out: check that Vault is reachable".to_owned());
+        }
+    }
+}
+
+pub(super) fn render_encryption(page: &mut Page, view: Option<&EncryptionView>) {
+    page.help("Whether the node encrypts its data at rest")
+        .gauge("encryption_enabled", u8::from(view.is_some()));
+    page.help("Whether the last check of the root key failed, so that the node might not restart")
+        .gauge(
+            "encryption_root_key_failing",
+            u8::from(view.is_some_and(|view| view.error.is_some())),
+        );
+    page.help("Object data from before encryption was enabled that has not been encrypted yet")
+        .gauge(
+            "encryption_pending_bytes",
+            view.map_or(0, |view| view.unencrypted_bytes),
+        );
+}

@@ -1,0 +1,178 @@
+//! The root key that wraps a node's data key, and its implementation with a file.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use async_trait::async_trait;
+use data_encoding::{BASE64, HEXLOWER, HEXLOWER_PERMISSIVE};
+use serde::{Deserialize, Serialize};
+
+use super::vault::VaultKey;
+use crate::config::RootKeyConfig;
+use crate::model::ids::RegionId;
+use crate::storage::{Cipher, KeyBytes, random_bytes};
+use crate::transport::certificates::{Overwrite, write_atomic};
+
+/// Associated data of a data key that a key file wraps.
+const CONTEXT: &[u8] = b"data key";
+
+/// Error from loading, wrapping or storing a key.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyError {
+    #[error("cannot read {}", .0.display())]
+    Read(PathBuf, #[source] io::Error),
+    #[error("cannot write {}", .0.display())]
+    Write(PathBuf, #[source] io::Error),
+    #[error(
+        "the root key file {} does not exist: restore it, or, if no data is encrypted yet, \
+         create it with `atoll encryption new-key`", .0.display()
+    )]
+    NoKeyFile(PathBuf),
+    #[error(
+        "{} is not a root key file: each line must have 64 hexadecimal digits, as written by `atoll \
+         encryption new-key`", .0.display()
+    )]
+    MalformedKeyFile(PathBuf),
+    #[error(
+        "wrong root key: the data key is wrapped by {needed}, which is not in {available}; restore \
+         that root key, or configure it as [encryption.previous]"
+    )]
+    WrongRootKey { needed: String, available: String },
+    #[error(
+        "the wrapped data key in the file data-key is missing or was modified: restore that file, or \
+         replace the node"
+    )]
+    InvalidDataKey,
+    #[error("{url} failed: {detail}; check that Vault is unsealed, and check the key and the token")]
+    Vault { url: String, detail: String },
+}
+
+/// A data key that a root key has encrypted. Stored as JSON.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct WrappedKey {
+    /// Name and version of the root key, such as `file:1f0c6b2e9a7d4c55` or `vault:transit/atoll:v2`.
+    pub(super) root_key: String,
+    pub(super) ciphertext: String,
+}
+
+/// A versioned key that encrypts data keys.
+#[async_trait]
+pub(super) trait RootKey: Send + Sync {
+    /// Encrypts a data key with the current version.
+    async fn wrap(&self, key: &KeyBytes) -> Result<WrappedKey, KeyError>;
+
+    /// Decrypts a data key. Returns [`KeyError::WrongRootKey`] if another root key wrapped it.
+    async fn unwrap(&self, wrapped: &WrappedKey) -> Result<KeyBytes, KeyError>;
+}
+
+/// Returns the root key of a node in `region` whose certificates are in the directory `base`.
+pub(super) fn from_config(config: &RootKeyConfig, region: RegionId, base: &Path) -> Box<dyn RootKey> {
+    let expand = |text: &str| text.replace("{region}", region.as_str());
+    match config {
+        RootKeyConfig::File(path) => Box::new(KeyFile(base.join(expand(path)))),
+        RootKeyConfig::Vault(vault) => Box::new(VaultKey {
+            url: expand(vault.url.trim_end_matches('/')),
+            mount: vault.mount.trim_matches('/').to_owned(),
+            key: expand(&vault.key),
+            token_file: base.join(expand(&vault.token_file)),
+            namespace: vault.namespace.clone(),
+            ca_file: vault.ca_file.as_ref().map(|path| base.join(path)),
+        }),
+    }
+}
+
+/// Returns the contents of a file, or `None` if it does not exist.
+pub(super) async fn read_optional(path: &Path) -> Result<Option<String>, KeyError> {
+    match tokio::fs::read_to_string(path).await {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(KeyError::Read(path.to_owned(), error)),
+    }
+}
+
+/// Writes a private file atomically and durably. An existing file keeps its owner and permissions,
+/// and a symbolic link is followed.
+pub(super) async fn write_durably(path: &Path, text: String) -> Result<(), KeyError> {
+    let target = path.to_owned();
+    let writing = tokio::task::spawn_blocking(move || {
+        let target = target.canonicalize().or_else(|_| std::path::absolute(&target))?;
+        let old = std::fs::metadata(&target);
+        let directory = target.parent().unwrap_or(&target);
+        std::fs::create_dir_all(directory)?;
+        write_atomic(&target, &text, 0o600, Overwrite::Replace)?;
+        if let Ok(old) = old {
+            std::os::unix::fs::chown(&target, Some(old.uid()), None)?;
+            // Only members of a group can assign it, and the owner keeps access either way.
+            if std::os::unix::fs::chown(&target, None, Some(old.gid())).is_ok() {
+                std::fs::set_permissions(&target, old.permissions())?;
+            }
+        }
+        std::fs::File::open(directory)?.sync_all()
+    });
+    let written = writing.await.map_err(io::Error::other).flatten();
+    written.map_err(|error| KeyError::Write(path.to_owned(), error))
+}
+
+/// Adds a new current key to a root key file, which is created if necessary. Returns the key's name.
+///
+/// # Errors
+/// Fails if the file is not a root key file or cannot be written.
+pub async fn add_root_key(path: &Path) -> Result<String, KeyError> {
+    let (old, key) = (read_optional(path).await?.unwrap_or_default(), random_bytes());
+    let text = format!("{}\n{old}", HEXLOWER.encode(&key));
+    KeyFile(path.to_owned()).parse(&text)?;
+    write_durably(path, text).await?;
+    Ok(name(&Cipher::new(&key)))
+}
+
+fn name(key: &Cipher) -> String {
+    format!("file:{}", key.fingerprint())
+}
+
+/// A file with one key per line, starting with the current key. It is read for every operation.
+struct KeyFile(PathBuf);
+
+impl KeyFile {
+    /// Returns at least one key.
+    fn parse(&self, text: &str) -> Result<Vec<Cipher>, KeyError> {
+        let lines = text.lines().map(str::trim);
+        let keys = lines
+            .filter(|line| !line.is_empty() && !line.starts_with('#'))
+            .map(|line| {
+                let key = HEXLOWER_PERMISSIVE.decode(line.as_bytes()).ok()?;
+                Some(Cipher::new(&key.try_into().ok()?))
+            });
+        let keys = keys.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty());
+        keys.ok_or_else(|| KeyError::MalformedKeyFile(self.0.clone()))
+    }
+
+    async fn load(&self) -> Result<Vec<Cipher>, KeyError> {
+        let text = read_optional(&self.0).await?;
+        self.parse(&text.ok_or_else(|| KeyError::NoKeyFile(self.0.clone()))?)
+    }
+}
+
+#[async_trait]
+impl RootKey for KeyFile {
+    async fn wrap(&self, key: &KeyBytes) -> Result<WrappedKey, KeyError> {
+        let (keys, mut sealed) = (self.load().await?, Vec::new());
+        keys[0].seal(CONTEXT, key, &mut sealed);
+        Ok(WrappedKey {
+            root_key: name(&keys[0]),
+            ciphertext: BASE64.encode(&sealed),
+        })
+    }
+
+    async fn unwrap(&self, wrapped: &WrappedKey) -> Result<KeyBytes, KeyError> {
+        let keys = self.load().await?;
+        let root_key = keys.iter().find(|key| name(key) == wrapped.root_key);
+        let root_key = root_key.ok_or_else(|| KeyError::WrongRootKey {
+            needed: wrapped.root_key.clone(),
+            available: self.0.display().to_string(),
+        })?;
+        let sealed = BASE64.decode(wrapped.ciphertext.as_bytes()).ok();
+        let key = sealed.and_then(|sealed| root_key.open(CONTEXT, sealed)?.try_into().ok());
+        key.ok_or(KeyError::InvalidDataKey)
+    }
+}

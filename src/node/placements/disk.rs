@@ -1,0 +1,181 @@
+//! Stores each copy of a placement in `<data>/placements/<name>-<epoch>/`, which has the layout of
+//! a data directory. Like the node's own store, a copy stays open during a configuration reload.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+
+use super::storage::{EngineStorage, PlacementStorage};
+use crate::config::ClusterConfig;
+use crate::model::placement::CopyId;
+use crate::node::assemble::NodeHooks;
+use crate::node::encryption::Encryption;
+use crate::node::metrics::NodeMetrics;
+use crate::node::open::{OpenedStore, SCRATCH_DIRECTORY, open_store};
+use crate::node::options::NodeOptions;
+use crate::node::start_error::{StartError, with_component};
+use crate::ports::store::Store;
+use crate::storage::{CommitterThread, FileChunks, RocksStore, read as read_identity};
+use crate::supervision::{Spec, Supervisor};
+
+/// The subdirectory of the data directory that contains the copies.
+pub(in crate::node) const PLACEMENTS_DIRECTORY: &str = "placements";
+
+struct OpenCopy {
+    opened: OpenedStore,
+    committer: Arc<CommitterThread>,
+    metrics: Arc<NodeMetrics>,
+    is_replica_id_confirmed: Arc<AtomicBool>,
+    supervisor: Arc<Supervisor>,
+    /// Watches the writer threads.
+    _threads: Supervisor,
+}
+
+impl OpenCopy {
+    async fn open(
+        copy: CopyId,
+        config: &ClusterConfig,
+        options: &NodeOptions,
+        encryption: Option<&Encryption>,
+    ) -> Result<Self, StartError> {
+        let opened = open_store(config, options, encryption).await?;
+        for parent in options.data.ancestors().skip(1).take(2) {
+            let synced = async { tokio::fs::File::open(parent).await?.sync_all().await };
+            with_component("the placement's directory", synced.await)?;
+        }
+        let metrics = Arc::new(NodeMetrics::default());
+        let store: Arc<dyn Store> = Arc::<RocksStore>::clone(&opened.store);
+        let committer = CommitterThread::start(store, Arc::<NodeMetrics>::clone(&metrics));
+        let committer = Arc::new(with_component("the committer", committer)?);
+        let supervisor = Arc::new(Supervisor::root(format!("{}/{}", options.node, copy.name)));
+        let threads = supervisor.subtree("storage");
+        threads.watch_thread(Spec::new("committer").critical(), committer.thread_exit());
+        threads.watch_thread(Spec::new("chunk-writer").critical(), opened.chunks.thread_exit());
+        Ok(Self {
+            opened,
+            committer,
+            metrics,
+            is_replica_id_confirmed: Arc::default(),
+            supervisor,
+            _threads: threads,
+        })
+    }
+}
+
+/// A copy that may be open. The lock is held while the copy is being opened or closed.
+type CopyLock = Arc<tokio::sync::Mutex<Option<OpenCopy>>>;
+
+/// The copies in a node's data directory.
+pub(in crate::node) struct DiskStorage {
+    options: NodeOptions,
+    encryption: Option<Arc<Encryption>>,
+    copies: Mutex<BTreeMap<CopyId, CopyLock>>,
+}
+
+impl DiskStorage {
+    pub(in crate::node) fn new(options: &NodeOptions, encryption: Option<Arc<Encryption>>) -> Self {
+        Self {
+            encryption,
+            options: NodeOptions {
+                data: options.data.join(PLACEMENTS_DIRECTORY),
+                dev_cluster: None,
+                ..options.clone()
+            },
+            copies: Mutex::default(),
+        }
+    }
+
+    /// Closes all copies. Their engines must have stopped.
+    pub(in crate::node) async fn close_all(&self) {
+        let copies: Vec<CopyId> = self.copies.lock().keys().copied().collect();
+        for copy in copies {
+            self.close(copy).await;
+        }
+    }
+
+    async fn close(&self, copy: CopyId) {
+        let lock = self.copies.lock().remove(&copy).unwrap_or_default();
+        let Some(open) = lock.lock().await.take() else {
+            return;
+        };
+        open.supervisor.stop().await;
+        let close = move || {
+            open.opened.chunks.close();
+            open.committer.close();
+            open.opened.store.cancel_compactions();
+            drop(open);
+        };
+        let _ = tokio::task::spawn_blocking(close).await;
+    }
+
+    fn directory(&self, copy: CopyId) -> PathBuf {
+        self.options.data.join(copy.to_string())
+    }
+}
+
+#[async_trait]
+impl PlacementStorage for DiskStorage {
+    async fn open(
+        &self,
+        copy: CopyId,
+        config: &ClusterConfig,
+        hooks: &mut NodeHooks,
+    ) -> Result<EngineStorage, StartError> {
+        let (directory, config, encryption) = (self.directory(copy), config.clone(), self.encryption.clone());
+        let options = NodeOptions {
+            data: directory.clone(),
+            ..self.options.clone()
+        };
+        let lock = Arc::clone(self.copies.lock().entry(copy).or_default());
+        let mut guard = lock.lock_owned().await;
+        // A separate task keeps the lock until the store is open, even if this call is canceled.
+        let opening = tokio::spawn(Box::pin(async move {
+            if guard.is_none() {
+                *guard = Some(OpenCopy::open(copy, &config, &options, encryption.as_deref()).await?);
+            }
+            Ok::<_, StartError>(guard)
+        }));
+        let guard = with_component("the store", opening.await)??;
+        let open = guard.as_ref().expect("the task has opened the copy");
+        let (metrics, store) = (Arc::clone(&open.metrics), Arc::clone(&open.opened.store));
+        // A new incarnation may have started since the store was opened.
+        let identity = read_identity(store.as_ref(), &directory)?.unwrap_or(open.opened.identity);
+        let credentials = Arc::clone(&hooks.credentials);
+        hooks.render_metrics =
+            Box::new(move |handles| metrics.render(handles, &store, &credentials(), None, None));
+        hooks.requests = Arc::<NodeMetrics>::clone(&open.metrics);
+        hooks.lag = Arc::<NodeMetrics>::clone(&open.metrics);
+        Ok(EngineStorage {
+            supervisor: Arc::clone(&open.supervisor),
+            store: Arc::<RocksStore>::clone(&open.opened.store),
+            committer: Arc::<CommitterThread>::clone(&open.committer),
+            chunks: Arc::<FileChunks>::clone(&open.opened.chunks),
+            identity,
+            scratch: directory.join(SCRATCH_DIRECTORY),
+            is_replica_id_confirmed: Arc::clone(&open.is_replica_id_confirmed),
+            new_incarnation: self.options.new_incarnation,
+        })
+    }
+
+    async fn list(&self) -> io::Result<Vec<CopyId>> {
+        let mut copies = Vec::new();
+        let mut entries = match tokio::fs::read_dir(&self.options.data).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(copies),
+            entries => entries?,
+        };
+        while let Some(entry) = entries.next_entry().await? {
+            copies.extend(entry.file_name().to_str().and_then(CopyId::parse));
+        }
+        Ok(copies)
+    }
+
+    async fn delete(&self, copy: CopyId) -> io::Result<()> {
+        self.close(copy).await;
+        tokio::fs::remove_dir_all(self.directory(copy)).await
+    }
+}

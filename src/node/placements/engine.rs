@@ -1,0 +1,306 @@
+//! The lifecycle of one placement's engine on this node.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::host::HostParts;
+use super::storage::EngineStorage;
+use super::{ParentEngine, regions};
+use crate::model::consensus::BootstrapState;
+use crate::model::ids::NodeId;
+use crate::model::partition_set::PartitionScope;
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::placement::{CopyId, Placement, PlacementId};
+use crate::model::region_list::RegionList;
+use crate::node::assemble::Assembly;
+use crate::node::bootstrap::stored_bootstrap;
+use crate::node::fence::Fence;
+use crate::node::ports::NodePorts;
+use crate::node::start_error::StartError;
+use crate::node::wiring::coordinator::Coordinator;
+use crate::node::wiring::handles::Handles;
+use crate::peers::placements::PlacementNetwork;
+use crate::ports::error_chain;
+use crate::ports::store::{Family, Store};
+use crate::region::nodes_view::NodeState;
+use crate::supervision::{Activity, Failure, Supervisor};
+use crate::wire::keys::meta;
+
+/// Interval between checks while a new engine waits for other nodes.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout for one attempt to confirm the definition with a majority of regions.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The components of a running placement engine.
+pub(crate) struct Engine {
+    pub(crate) id: PlacementId,
+    pub(crate) handles: Arc<Handles>,
+    pub(crate) coordinator: Arc<Coordinator>,
+}
+
+impl Engine {
+    /// Returns whether the engine can serve requests at every consistency level.
+    pub(crate) fn is_ready(&self) -> bool {
+        let Handles {
+            groups,
+            peers,
+            partitions,
+            local_replica,
+            ..
+        } = self.handles.as_ref();
+        let is_served =
+            |id| !groups.has_replica(id) || (groups.is_resynced(id) && groups.leader(id).is_some());
+        let reachable = peers
+            .list()
+            .voters()
+            .filter(|id| self.coordinator.membership.is_reachable(id));
+        partitions.ids().all(is_served)
+            && local_replica.is_confirmed()
+            && peers.current().is_local_voter()
+            && reachable.count() >= peers.majority()
+    }
+}
+
+/// The resources of one attempt to run the engine, which must be released even if the attempt fails.
+struct Attempt {
+    supervisor: Arc<Supervisor>,
+    followers: Supervisor,
+    fence: Arc<Fence>,
+    network: Arc<PlacementNetwork>,
+    is_replica_id_confirmed: Arc<AtomicBool>,
+    /// Keeps the tree running if the storage retains no reference to the root.
+    _root: Arc<Supervisor>,
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        self.network.close();
+    }
+}
+
+/// The engine of one copy, whether or not it is running.
+pub(super) struct EngineSlot {
+    pub(super) id: PlacementId,
+    pub(super) copy: CopyId,
+    /// Canceled once the node's startup should no longer wait for the engine.
+    pub(super) booted: CancellationToken,
+    host: Arc<HostParts>,
+    /// The running engine, or the reason why it is not running.
+    status: Mutex<Result<Arc<Engine>, String>>,
+    assembly: Mutex<Option<Box<Assembly>>>,
+    attempt: Mutex<Option<Arc<Attempt>>>,
+}
+
+impl EngineSlot {
+    pub(super) fn new(id: PlacementId, copy: CopyId, host: Arc<HostParts>) -> Self {
+        Self {
+            id,
+            copy,
+            booted: CancellationToken::new(),
+            host,
+            status: Mutex::new(Err("the engine is starting".to_owned())),
+            assembly: Mutex::default(),
+            attempt: Mutex::default(),
+        }
+    }
+
+    /// Returns the running engine, or the reason why it is not running.
+    pub(super) fn engine(&self) -> Result<Arc<Engine>, String> {
+        self.status.lock().clone()
+    }
+
+    /// Returns the current definition, or `None` if this engine should no longer run.
+    pub(super) fn definition(&self) -> Option<&Placement> {
+        let (list, local) = (self.host.handles.peers.list(), self.host.handles.identity.region);
+        let placement = list.definition(self.id)?;
+        (placement.is_linked(&local) && placement.copy_in(&local) == Some(self.copy)).then_some(placement)
+    }
+
+    /// Starts the engine. Until the engine has a recorded region list, restarts it whenever the
+    /// members change, because regions with different provisional lists reject each other.
+    pub(super) async fn run(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        while let Some(placement) = self.definition() {
+            if let Ok(engine) = self.engine() {
+                let list = engine.handles.peers.list();
+                if !list.is_provisional() {
+                    break;
+                }
+                if list.linked().eq(placement.linked()) {
+                    sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+            }
+            self.stop(Instant::now()).await;
+            if let Err(error) = Box::pin(self.start(placement)).await {
+                self.stop(Instant::now()).await;
+                self.set_status(Err(error_chain(&error)));
+                return Err(error.into());
+            }
+        }
+        self.booted.cancel();
+        Ok(())
+    }
+
+    fn set_status(&self, status: Result<Arc<Engine>, String>) {
+        *self.status.lock() = status;
+        self.booted.cancel();
+    }
+
+    /// Starts the engine, or returns without an engine if the attempt must be repeated.
+    async fn start(&self, placement: &Placement) -> Result<(), StartError> {
+        let host = &self.host;
+        let (config, mut hooks) = (host.config.for_placement(placement), host.hooks.without_metrics());
+        let storage = host.storage.open(self.copy, &config, &mut hooks).await?;
+        let store = storage.store.as_ref();
+        let is_new = store.get(Family::Meta, &meta::region_list())?.is_none();
+        if is_new && placement.linked().count() == 1 && !self.confirm(placement).await {
+            return Ok(());
+        }
+        let list = host.handles.peers.list();
+        let nodes = |region| Some((region, list.entry(&region)?.nodes.clone()));
+        let parent = Arc::new(ParentEngine {
+            id: self.id,
+            handles: Arc::clone(&host.handles),
+            coordinator: Arc::clone(&host.coordinator),
+            first_list: RegionList::provisional(placement.linked().filter_map(nodes)),
+            first_nodes: self.first_nodes(store).await?,
+        });
+        let (attempt, ports) = self.prepare(&storage, &parent);
+        let assembly = tokio::select! {
+            biased;
+            started = Box::pin(Assembly::start(&config, &storage.identity, ports, hooks)) => Box::new(started?),
+            changed = Box::pin(self.wait_for_other_nodes(store, &parent)) => return changed,
+        };
+        let engine = Arc::new(Engine {
+            id: self.id,
+            handles: Arc::clone(assembly.handles()),
+            coordinator: Arc::clone(assembly.coordinator()),
+        });
+        regions::start(&parent, &engine, &attempt.followers);
+        host.coordinator
+            .placements
+            .register(self.id.name, assembly.executor());
+        host.surface.attach_placement(self.id.name, assembly.surface());
+        *self.assembly.lock() = Some(assembly);
+        let weak = Arc::downgrade(&engine);
+        self.set_status(Ok(engine));
+        attempt
+            .network
+            .set_readiness(move || weak.upgrade().is_some_and(|engine| engine.is_ready()));
+        tracing::info!(node = %host.handles.identity.node, placement = %self.id.name, "started the placement's engine");
+        Ok(())
+    }
+
+    /// Returns whether `placement` is the latest definition. An only member starts without a
+    /// resync, so an outdated definition would make a wiped region serve an empty copy.
+    async fn confirm(&self, placement: &Placement) -> bool {
+        self.set_status(Err(
+            "a new copy needs a majority of the cluster's regions".to_owned()
+        ));
+        let membership = &self.host.coordinator.membership;
+        let latest = membership.latest_list(Instant::now() + CONFIRM_TIMEOUT).await;
+        latest.is_ok_and(|list| list.definition(self.id) == Some(placement))
+    }
+
+    /// Returns the nodes that bootstrap the engine's Raft groups, or `None` if no bootstrap is
+    /// needed. These are the members of the global engine, which may be fewer than are configured.
+    async fn first_nodes(&self, store: &dyn Store) -> Result<Option<BTreeSet<NodeId>>, StartError> {
+        let (handles, coordinator) = (&self.host.handles, &self.host.coordinator);
+        loop {
+            let stored = stored_bootstrap(store)?;
+            if handles.nodes.ids().next().is_none() || stored.region_in_use().is_some() {
+                return Ok(None);
+            }
+            let reason = "waiting for the other nodes of this region: see `atoll node list`";
+            self.set_status(Err(reason.to_owned()));
+            if let BootstrapState::Recorded(record) = stored {
+                return Ok(Some(record.nodes()));
+            }
+            let scope = PartitionScope::Partition(SYSTEM_PARTITION);
+            if coordinator.replicas.catch_up_with_region(scope).await.is_ok() {
+                let nodes = coordinator.node_admin.nodes().await.nodes.into_iter();
+                let members = nodes.filter(|node| node.state != NodeState::NotAdded);
+                let members: BTreeSet<NodeId> = members.map(|node| node.node).collect();
+                if members.contains(&handles.identity.node) {
+                    return Ok(Some(members));
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Completes if the region's members change before the engine has bootstrapped.
+    async fn wait_for_other_nodes(&self, store: &dyn Store, parent: &ParentEngine) -> Result<(), StartError> {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let nodes = self.first_nodes(store).await?;
+            if nodes.is_some() && nodes != parent.first_nodes {
+                return Ok(());
+            }
+        }
+    }
+
+    fn prepare(&self, storage: &EngineStorage, parent: &Arc<ParentEngine>) -> (Arc<Attempt>, NodePorts) {
+        let supervisor = Arc::new(storage.supervisor.unnamed_subtree());
+        let attempt = Arc::new(Attempt {
+            followers: supervisor.subtree("coordinator"),
+            supervisor,
+            fence: Fence::new(Arc::clone(&storage.committer)),
+            network: self.host.networks.open(self.id),
+            is_replica_id_confirmed: Arc::clone(&storage.is_replica_id_confirmed),
+            _root: Arc::clone(&storage.supervisor),
+        });
+        *self.attempt.lock() = Some(Arc::clone(&attempt));
+        let is_replica_id_confirmed = storage.is_replica_id_confirmed.load(Ordering::Acquire);
+        let ports = NodePorts {
+            supervisor: Arc::clone(&attempt.supervisor),
+            store: attempt.fence.store(Arc::clone(&storage.store)),
+            committer: Arc::<Fence>::clone(&attempt.fence),
+            chunks: Arc::clone(&storage.chunks),
+            network: Arc::<PlacementNetwork>::clone(&attempt.network),
+            // An empty copy waits for the other members until an operator removes them.
+            start_empty: false,
+            is_replica_id_confirmed,
+            new_incarnation: storage.new_incarnation && !is_replica_id_confirmed,
+            scratch: storage.scratch.clone(),
+            placements: None,
+            parent: Some(Arc::clone(parent)),
+            ..self.host.ports.clone()
+        };
+        (attempt, ports)
+    }
+
+    /// Stops the engine and flushes its writes. If canceled, the next call finishes the work.
+    pub(super) async fn stop(&self, deadline: Instant) {
+        let Some(attempt) = self.attempt.lock().clone() else {
+            return;
+        };
+        attempt.followers.cancel();
+        self.host.surface.detach_placement(self.id.name);
+        self.host.coordinator.placements.unregister(self.id.name);
+        self.set_status(Err("the engine has stopped".to_owned()));
+        let assembly = self.assembly.lock().take();
+        if let Some(mut assembly) = assembly {
+            let is_confirmed = assembly.handles().local_replica.is_confirmed();
+            attempt
+                .is_replica_id_confirmed
+                .fetch_or(is_confirmed, Ordering::AcqRel);
+            assembly.stop_admitting();
+            Box::pin(assembly.hand_over(deadline)).await;
+            Box::pin(assembly.close()).await;
+        }
+        attempt.network.close();
+        attempt.supervisor.stop().await;
+        // Even if the flush fails, all earlier writes have completed.
+        if let Err(error) = attempt.fence.close().await {
+            tracing::warn!(placement = %self.id.name, error = %error_chain(&error), "failed to flush the placement's store");
+        }
+        *self.attempt.lock() = None;
+    }
+}

@@ -1,0 +1,178 @@
+//! Starts and stops engines as the placement definitions change, and deletes obsolete copies.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+use super::engine::{Engine, EngineSlot};
+use super::storage::PlacementStorage;
+use crate::api::ApiService;
+use crate::config::ClusterConfig;
+use crate::model::placement::{Placement, PlacementName};
+use crate::node::assemble::NodeHooks;
+use crate::node::ports::NodePorts;
+use crate::node::wiring::coordinator::Coordinator;
+use crate::node::wiring::handles::Handles;
+use crate::peers::placements::PlacementNetworks;
+use crate::ports::back_reference::BackReference;
+use crate::supervision::{Activity, Failure, Spec, Supervisor, external};
+
+/// Maximum time by which the engines of stored copies delay the start of the node.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The placement engines of a node. Does not keep them alive.
+#[derive(Default)]
+pub(crate) struct Engines(Mutex<BTreeMap<PlacementName, BackReference<EngineSlot>>>);
+
+impl Engines {
+    fn slots(&self) -> Vec<Arc<EngineSlot>> {
+        self.0
+            .lock()
+            .values()
+            .filter_map(BackReference::upgrade)
+            .collect()
+    }
+
+    /// Returns the running engines, sorted by name.
+    pub(crate) fn running(&self) -> Vec<Arc<Engine>> {
+        self.slots()
+            .iter()
+            .filter_map(|slot| slot.engine().ok())
+            .collect()
+    }
+
+    /// Returns the placements whose engine should run on this node but does not, with the reasons.
+    pub(crate) fn pending(&self) -> Vec<(PlacementName, String)> {
+        let reason = |slot: &Arc<EngineSlot>| Some((slot.id.name, slot.engine().err()?));
+        self.slots().iter().filter_map(reason).collect()
+    }
+}
+
+/// The parts of the global engine from which placement engines are built.
+pub(crate) struct HostParts {
+    pub(crate) config: ClusterConfig,
+    pub(crate) ports: NodePorts,
+    pub(crate) hooks: NodeHooks,
+    pub(crate) storage: Arc<dyn PlacementStorage>,
+    pub(crate) networks: PlacementNetworks,
+    pub(crate) handles: Arc<Handles>,
+    pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) surface: ApiService,
+}
+
+/// Owns the placement engines of a node. Dropping it cancels them.
+pub(crate) struct PlacementHost {
+    hosted: Arc<Hosted>,
+    supervisor: Supervisor,
+}
+
+impl PlacementHost {
+    pub(crate) fn start(parts: HostParts) -> Self {
+        let supervisor = parts.ports.supervisor.subtree("placements");
+        let hosted = Arc::new(Hosted {
+            parts: Arc::new(parts),
+            supervisor: supervisor.unnamed_subtree(),
+            slots: Mutex::default(),
+        });
+        hosted.start_missing();
+        supervisor.spawn_task(Spec::new("host"), Arc::clone(&hosted), Hosted::run);
+        Self { hosted, supervisor }
+    }
+
+    /// Waits until each engine has started, has failed, or depends on other nodes.
+    pub(crate) async fn wait_for_boot(&self) {
+        let slots = self.hosted.parts.handles.engines.slots();
+        let _ = timeout(
+            BOOT_TIMEOUT,
+            join_all(slots.iter().map(|slot| slot.booted.cancelled())),
+        )
+        .await;
+    }
+
+    /// Stops all engines gracefully.
+    pub(crate) async fn stop(self, deadline: Instant) {
+        self.supervisor.stop().await;
+        let slots = self.hosted.parts.handles.engines.slots();
+        join_all(slots.iter().map(|slot| slot.stop(deadline))).await;
+    }
+}
+
+/// An engine and the subtree of the task that starts it.
+type SupervisedSlot = (Arc<EngineSlot>, Arc<Supervisor>);
+
+struct Hosted {
+    parts: Arc<HostParts>,
+    supervisor: Supervisor,
+    slots: Mutex<BTreeMap<PlacementName, SupervisedSlot>>,
+}
+
+impl Hosted {
+    async fn run(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
+        let mut lists = self.parts.handles.peers.subscribe();
+        loop {
+            self.stop_surplus().await;
+            self.start_missing();
+            self.delete_obsolete().await?;
+            activity.record_success();
+            lists.changed().await;
+        }
+    }
+
+    fn start_missing(&self) {
+        let (handles, mut slots) = (&self.parts.handles, self.slots.lock());
+        let local = handles.identity.region;
+        for placement in handles.peers.list().placements() {
+            let name = placement.id.name;
+            if let Some(copy) = placement.copy_in(&local)
+                && placement.is_linked(&local)
+                && !slots.contains_key(&name)
+            {
+                let slot = Arc::new(EngineSlot::new(placement.id, copy, Arc::clone(&self.parts)));
+                let supervisor = Arc::new(self.supervisor.unnamed_subtree());
+                handles.engines.0.lock().insert(name, BackReference::new(&slot));
+                supervisor.spawn_task(Spec::new("engine").key(name), Arc::clone(&slot), EngineSlot::run);
+                slots.insert(name, (slot, supervisor));
+            }
+        }
+    }
+
+    async fn stop_surplus(&self) {
+        let slots: Vec<SupervisedSlot> = self.slots.lock().values().cloned().collect();
+        for (slot, supervisor) in slots {
+            if slot.definition().is_none() {
+                supervisor.stop().await;
+                // The whole region stops this engine, so no node could take over its leaderships.
+                slot.stop(Instant::now()).await;
+                self.parts.handles.engines.0.lock().remove(&slot.id.name);
+                self.slots.lock().remove(&slot.id.name);
+            }
+        }
+    }
+
+    async fn delete_obsolete(&self) -> Result<(), Failure> {
+        let (storage, identity) = (&self.parts.storage, self.parts.handles.identity);
+        let copies = storage.list().await;
+        for copy in copies.map_err(|error| format!("failed to list the directory `placements`: {error}"))? {
+            // After a crash, an earlier list must not start the engine on a partially deleted copy.
+            let table = &self.parts.coordinator.membership.region_table;
+            let list = table.durable_list().await.map_err(external)?;
+            let is_in_use = self.slots.lock().values().any(|(slot, _)| slot.copy == copy);
+            let is_defined = |placement: &Placement| placement.copy_in(&identity.region) == Some(copy);
+            if list.is_obsolete(&identity.region, copy) && !is_in_use {
+                let deleted = storage.delete(copy).await;
+                deleted.map_err(|error| {
+                    format!("failed to delete the directory `placements/{copy}`: {error}")
+                })?;
+                tracing::info!(node = %identity.node, placement = %copy.name, "deleted this node's copy of the placement");
+            } else if !is_in_use && list.epoch() >= copy.joined && !list.placements().iter().any(is_defined) {
+                tracing::warn!(node = %identity.node, "the directory `placements/{copy}` is not in the region list: \
+                     delete it if its data is no longer needed");
+            }
+        }
+        Ok(())
+    }
+}

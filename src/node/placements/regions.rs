@@ -1,0 +1,114 @@
+//! Applies a placement's definition to the region list of its engine, and reports completed changes
+//! back to the definition. The leader of the engine's system partition does this in every active
+//! member, so that no single region is required.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Engine, ParentEngine};
+use crate::model::errors::RegionError;
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::placement::Placement;
+use crate::model::region_list::{RegionList, RegionListError};
+use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use crate::topology::signal::Subscription;
+
+/// Interval between retries. A change of either list starts a run immediately.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for one attempt to commit a step.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) fn start(parent: &Arc<ParentEngine>, engine: &Arc<Engine>, supervisor: &Supervisor) {
+    let (parent, engine) = (Arc::clone(parent), Arc::clone(engine));
+    supervisor.spawn_worker(
+        Spec::new("follow-regions"),
+        Schedule::every(RETRY_INTERVAL),
+        move || RegionFollower {
+            cluster_lists: parent.handles.peers.subscribe(),
+            engine_lists: engine.handles.peers.subscribe(),
+            parent: Arc::clone(&parent),
+            engine: Arc::clone(&engine),
+        },
+    );
+}
+
+struct RegionFollower {
+    parent: Arc<ParentEngine>,
+    engine: Arc<Engine>,
+    cluster_lists: Subscription,
+    engine_lists: Subscription,
+}
+
+impl Worker for RegionFollower {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let (handles, id) = (&self.engine.handles, self.engine.id);
+        let (cluster, list) = (self.parent.handles.peers.list(), handles.peers.list());
+        let local = handles.identity.region;
+        let is_driver =
+            !list.is_provisional() && list.is_voter(&local) && handles.groups.leads(SYSTEM_PARTITION);
+        let Some(placement) = cluster
+            .definition(id)
+            .filter(|found| is_driver && found.is_serving(&local))
+        else {
+            return Ok(Next::Scheduled);
+        };
+        let deadline = Instant::now() + COMMIT_TIMEOUT;
+        let result = if list.follow(cluster, id).is_some() {
+            self.follow(cluster, placement, deadline).await
+        } else if cluster.record_progress(id, list).is_some() {
+            let record = |cluster: &RegionList| {
+                cluster
+                    .record_progress(id, list)
+                    .ok_or(RegionListError::Superseded)
+            };
+            self.parent
+                .coordinator
+                .membership
+                .change(deadline, record)
+                .await
+                .map(drop)
+        } else {
+            Ok(())
+        };
+        match result {
+            // A conflict means that another member committed the step first.
+            Ok(()) | Err(RegionError::Conflict(_)) => Ok(Next::Scheduled),
+            Err(error) => Err(external(format!(
+                "failed to change the regions of placement {}: {error}",
+                id.name
+            ))),
+        }
+    }
+
+    async fn notified(&mut self) {
+        tokio::select! {
+            biased;
+            () = self.cluster_lists.changed() => {}
+            () = self.engine_lists.changed() => {}
+        }
+    }
+}
+
+impl RegionFollower {
+    /// Commits one step to the engine's list. The regions that the definition has evicted cannot
+    /// connect, so the other voters decide without them.
+    async fn follow(
+        &self,
+        cluster: &RegionList,
+        placement: &Placement,
+        deadline: Instant,
+    ) -> Result<(), RegionError> {
+        let step = |list: &RegionList| {
+            list.follow(cluster, placement.id)
+                .ok_or(RegionListError::Superseded)
+        };
+        let remaining: Vec<_> = placement.linked().collect();
+        let membership = &self.engine.coordinator.membership;
+        membership
+            .change_among(&remaining, deadline, step)
+            .await
+            .map(drop)
+    }
+}

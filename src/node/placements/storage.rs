@@ -1,0 +1,61 @@
+//! The port through which the engines of placements open and delete their storage.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use async_trait::async_trait;
+
+use crate::config::ClusterConfig;
+use crate::model::placement::CopyId;
+use crate::node::assemble::NodeHooks;
+use crate::node::start_error::StartError;
+use crate::ports::chunks::ChunkStore;
+use crate::ports::store::{Committer, Store};
+use crate::storage::Identity;
+use crate::supervision::Supervisor;
+
+/// The open storage of one engine.
+pub struct EngineStorage {
+    /// Root of the engine's supervision tree.
+    pub supervisor: Arc<Supervisor>,
+    pub store: Arc<dyn Store>,
+    pub committer: Arc<dyn Committer>,
+    pub chunks: Arc<dyn ChunkStore>,
+    pub identity: Identity,
+    /// Directory for temporary files, which is deleted with the copy.
+    pub scratch: PathBuf,
+    /// Whether the replica ID has been confirmed since the store was opened.
+    pub is_replica_id_confirmed: Arc<AtomicBool>,
+    /// Forces a multi-node region to start a new incarnation.
+    pub new_incarnation: bool,
+}
+
+/// The copies of placements on one node.
+#[async_trait]
+pub trait PlacementStorage: Send + Sync {
+    /// Opens or creates a copy, and connects `hooks` to its metrics. A copy is opened again whenever
+    /// its engine restarts. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if the copy is unreadable or belongs to another node.
+    async fn open(
+        &self,
+        copy: CopyId,
+        config: &ClusterConfig,
+        hooks: &mut NodeHooks,
+    ) -> Result<EngineStorage, StartError>;
+
+    /// Lists the stored copies, including partially deleted copies.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be read.
+    async fn list(&self) -> io::Result<Vec<CopyId>>;
+
+    /// Deletes a copy whose engine has stopped.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be deleted. The call can be repeated.
+    async fn delete(&self, copy: CopyId) -> io::Result<()>;
+}

@@ -1,0 +1,59 @@
+//! Makes placement engines follow the global engine's roles, link pauses and node membership, and
+//! includes them in its reports.
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use crate::api::RenderMetrics;
+use crate::coordinator::node_admin::NodeAdmin;
+use crate::node::wiring::handles::Handles;
+use crate::region::Membership;
+use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
+use crate::topology::counterparts::Counterparts;
+use crate::topology::pauses::PauseTable;
+
+/// Schedule for comparing an engine's members with the region's members. The comparison is local.
+const MEMBERS: Schedule = Schedule::every(Duration::from_millis(500));
+
+/// The global engine's registry of administrative components.
+#[derive(Default)]
+pub(crate) struct Operations {
+    /// The global engine's membership. Unset in a single-node region.
+    membership: OnceLock<Weak<Membership>>,
+    pub(super) node_admins: Arc<Counterparts<NodeAdmin>>,
+    pub(super) metrics: Counterparts<RenderMetrics>,
+}
+
+/// Connects an engine to the global engine. Must run before the engine connects to other regions.
+pub(crate) fn start(node: &Handles, admin: &Arc<NodeAdmin>, supervisor: &Supervisor) {
+    let membership = admin.raft.as_ref().map(|raft| Arc::clone(&raft.membership));
+    let Some(parent) = &node.parent else {
+        if let Some(membership) = &membership {
+            node.operations
+                .membership
+                .get_or_init(|| Arc::downgrade(membership));
+        }
+        return;
+    };
+    let (name, global) = (parent.id.name, &parent.handles);
+    global.health_checker.placements.register(name, &node.status);
+    global.operations.node_admins.register(name, admin);
+
+    node.peers.inherit_roles(&global.peers);
+    node.pauses.merge(global.pauses.all());
+    let tables = [&node.pauses, &global.pauses].map(Arc::clone);
+    supervisor.spawn_task(Spec::new("follow-pauses"), tables, follow_pauses);
+    let source = global.operations.membership.get().and_then(Weak::upgrade);
+    if let (Some(engine), Some(global)) = (membership, source) {
+        supervisor.spawn_periodic(Spec::new("follow-nodes"), MEMBERS, [engine, global], follow_nodes);
+    }
+}
+
+async fn follow_pauses([engine, global]: [Arc<PauseTable>; 2], _: Activity) -> Result<(), Failure> {
+    engine.follow(&global).await;
+    Ok(())
+}
+
+async fn follow_nodes([engine, global]: [Arc<Membership>; 2], _: Activity) -> Result<(), Failure> {
+    Box::pin(engine.follow(&global)).await.map_err(external)
+}

@@ -1,0 +1,66 @@
+//! Copies the streams of a tunnel between a hub's two connections.
+
+use futures_util::StreamExt as _;
+use futures_util::future::join;
+use futures_util::stream::FuturesUnordered;
+
+use crate::peers::tunnel::{Tunnels, heartbeats};
+use crate::ports::clock::Clock;
+use crate::ports::link::{CloseCode, Connection, FrameReceiver, FrameSender, LinkError, Stream};
+use crate::topology::link::Link;
+
+/// Relays until either connection closes or `cut` completes, then closes both connections. `origin`
+/// is the link to the node that opened the tunnel, if this node is the first hub.
+pub(super) async fn run(
+    tunnels: &Tunnels,
+    inbound: &dyn Connection,
+    onward: &dyn Connection,
+    mut origin: Option<&Link>,
+    cut: impl Future<Output = ()>,
+) {
+    // The streams outlive the connections, so that a failure never appears as a finished stream.
+    let mut streams = FuturesUnordered::new();
+    let (mut closed, mut cut) = (onward.closed(), std::pin::pin!(cut));
+    let error = loop {
+        tokio::select! {
+            biased;
+            error = &mut closed => break error,
+            () = &mut cut => break LinkError::Failed("a link on the route was paused or removed".to_owned()),
+            accepted = inbound.accept_stream() => match accepted {
+                // The control stream is the first stream.
+                Ok(stream) => streams.push(relay(stream, onward, origin.take(), tunnels.clock.as_ref())),
+                Err(error) => break error,
+            },
+            Some(()) = streams.next() => {}
+        }
+    };
+    let (code, reason) = match error {
+        LinkError::ClosedByPeer { code, reason } => (code, reason),
+        error => (CloseCode::Done, format!("at hub {}: {error}", tunnels.local.node)),
+    };
+    inbound.close(code, &reason);
+    onward.close(code, &reason);
+}
+
+async fn relay(inbound: Stream, onward: &dyn Connection, origin: Option<&Link>, clock: &dyn Clock) {
+    let Ok(onward) = onward.open_stream().await else {
+        return;
+    };
+    let forward = async {
+        match origin {
+            // An error ends the control stream, and the far end then closes the tunnel.
+            Some(link) => drop(heartbeats::relay(inbound.receiver, onward.sender, link, clock).await),
+            None => copy(inbound.receiver, onward.sender).await,
+        }
+    };
+    join(forward, copy(onward.receiver, inbound.sender)).await;
+}
+
+/// Copies frames until either half ends. Dropping the other half propagates the end.
+async fn copy(mut receiver: Box<dyn FrameReceiver>, mut sender: Box<dyn FrameSender>) {
+    while let Ok(Some(frame)) = receiver.receive().await {
+        if sender.send(frame).await.is_err() {
+            return;
+        }
+    }
+}

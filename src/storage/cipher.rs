@@ -1,0 +1,218 @@
+//! AES-256-GCM under a node's data key (decision 0087).
+//!
+//! | message | layout | key | nonce |
+//! |---|---|---|---|
+//! | value | salt (12), counter (4), ciphertext, tag (16) | derived from the salt | the counter |
+//! | part of a key | nonce (12), ciphertext, tag (16) | fixed | keyed hash of the message |
+//!
+//! Each process draws a random salt, so no stored state is needed to avoid nonce reuse, and a disk
+//! that is restored from a snapshot is safe.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use data_encoding::HEXLOWER;
+use parking_lot::{Mutex, RwLock};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
+use ring::rand::{SecureRandom as _, SystemRandom};
+
+use crate::wire::chunks::SEALED_OVERHEAD_BYTES;
+
+const SALT_BYTES: usize = 12;
+const HEADER_BYTES: usize = SEALED_OVERHEAD_BYTES - MAX_TAG_LEN;
+/// A message advances the counter by one, and by one more for each unit of this size.
+const COUNTER_UNIT_BYTES: usize = 4096;
+/// Counter value at which a new subkey is derived. A subkey thus encrypts at most 64 GiB, which is
+/// well within the limit for AES-GCM in RFC 8446, section 5.5.
+const COUNTER_MAX: usize = 1 << 24;
+
+type Salt = [u8; SALT_BYTES];
+
+/// A 256-bit secret.
+pub type KeyBytes = [u8; 32];
+
+/// The subkey that encrypts new values.
+struct Current {
+    salt: Salt,
+    key: Arc<LessSafeKey>,
+    counter: usize,
+}
+
+/// Encrypts and authenticates the data of one node.
+pub struct Cipher {
+    fingerprint: String,
+    subkey_secret: KeyBytes,
+    current: Mutex<Current>,
+    /// Subkeys that have authenticated a value. Grows by one per restart and per 64 GiB written.
+    subkeys: RwLock<HashMap<Salt, Arc<LessSafeKey>>>,
+    deterministic_key: LessSafeKey,
+    nonce_secret: KeyBytes,
+}
+
+/// Returns bytes from the operating system's random number generator.
+#[must_use]
+pub fn random_bytes<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    let filled = SystemRandom::new().fill(&mut bytes);
+    filled.expect("the operating system provides randomness");
+    bytes
+}
+
+fn aes_key(bytes: &KeyBytes) -> LessSafeKey {
+    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, bytes).expect("the key has 256 bits"))
+}
+
+fn subkey(secret: &KeyBytes, salt: &Salt) -> Arc<LessSafeKey> {
+    Arc::new(aes_key(blake3::keyed_hash(secret, salt).as_bytes()))
+}
+
+fn counter_nonce(counter: &[u8]) -> Nonce {
+    let mut nonce = [0; NONCE_LEN];
+    nonce[..counter.len()].copy_from_slice(counter);
+    Nonce::assume_unique_for_key(nonce)
+}
+
+/// Appends the ciphertext and the tag of `plain` to `output`.
+fn append_sealed(key: &LessSafeKey, nonce: Nonce, context: &[u8], plain: &[u8], output: &mut Vec<u8>) {
+    let start = output.len();
+    output.extend_from_slice(plain);
+    let tag = key.seal_in_place_separate_tag(nonce, Aad::from(context), &mut output[start..]);
+    output.extend_from_slice(
+        tag.expect("messages are far below the cipher's size limit")
+            .as_ref(),
+    );
+}
+
+impl Current {
+    fn new(secret: &KeyBytes) -> Self {
+        let salt = random_bytes();
+        Self {
+            salt,
+            key: subkey(secret, &salt),
+            counter: 0,
+        }
+    }
+}
+
+impl Cipher {
+    /// Creates a cipher. `key` must be uniformly random, because it is not stretched.
+    #[must_use]
+    pub fn new(key: &KeyBytes) -> Self {
+        let derive = |context| blake3::derive_key(context, key);
+        let subkey_secret = derive("atoll 2026 storage value subkeys v1");
+        Self {
+            fingerprint: HEXLOWER.encode(&derive("atoll 2026 storage key fingerprint v1")[..8]),
+            current: Mutex::new(Current::new(&subkey_secret)),
+            subkey_secret,
+            subkeys: RwLock::default(),
+            deterministic_key: aes_key(&derive("atoll 2026 storage key encryption v1")),
+            nonce_secret: derive("atoll 2026 storage key nonces v1"),
+        }
+    }
+
+    /// Returns 16 hexadecimal digits that identify the key without revealing it.
+    #[must_use]
+    pub fn fingerprint(&self) -> &str {
+        &self.fingerprint
+    }
+
+    /// Appends the encrypted form of `plain` to `output`. It is [`SEALED_OVERHEAD_BYTES`] longer
+    /// than `plain`, and can be opened only with the same `context`.
+    pub fn seal(&self, context: &[u8], plain: &[u8], output: &mut Vec<u8>) {
+        let mut current = self.current.lock();
+        if current.counter >= COUNTER_MAX {
+            *current = Current::new(&self.subkey_secret);
+        }
+        let counter = u32::try_from(current.counter).expect("the counter is below its limit");
+        current.counter += 1 + plain.len() / COUNTER_UNIT_BYTES;
+        let (salt, key, counter) = (current.salt, Arc::clone(&current.key), counter.to_be_bytes());
+        drop(current);
+        output.reserve(plain.len() + SEALED_OVERHEAD_BYTES);
+        output.extend_from_slice(&salt);
+        output.extend_from_slice(&counter);
+        append_sealed(&key, counter_nonce(&counter), context, plain, output);
+    }
+
+    /// Decrypts the output of [`Self::seal`] in place. Returns `None` if authentication fails.
+    #[must_use]
+    pub fn open(&self, context: &[u8], mut sealed: Vec<u8>) -> Option<Vec<u8>> {
+        let (salt, counter) = sealed.get(..HEADER_BYTES)?.split_first_chunk::<SALT_BYTES>()?;
+        let (salt, nonce) = (*salt, counter_nonce(counter));
+        let cached = self.subkeys.read().get(&salt).cloned();
+        let is_new = cached.is_none();
+        let key = cached.unwrap_or_else(|| subkey(&self.subkey_secret, &salt));
+        let plain = key.open_within(nonce, Aad::from(context), &mut sealed, HEADER_BYTES..);
+        let len = plain.ok()?.len();
+        sealed.truncate(len);
+        if is_new {
+            self.subkeys.write().insert(salt, key);
+        }
+        Some(sealed)
+    }
+
+    /// Like [`Self::seal`], but equal inputs have equal outputs, so that the result can be looked up.
+    /// The nonce is a keyed hash of both inputs, as in the SIV construction (Rogaway and Shrimpton,
+    /// 2006).
+    pub(super) fn seal_deterministic(&self, context: &[u8], plain: &[u8], output: &mut Vec<u8>) {
+        let mut hasher = blake3::Hasher::new_keyed(&self.nonce_secret);
+        hasher.update(&(context.len() as u64).to_be_bytes());
+        let hash = hasher.update(context).update(plain).finalize();
+        let nonce: [u8; NONCE_LEN] = *hash.as_bytes().first_chunk().expect("a hash has 32 bytes");
+        output.extend_from_slice(&nonce);
+        let nonce = Nonce::assume_unique_for_key(nonce);
+        append_sealed(&self.deterministic_key, nonce, context, plain, output);
+    }
+
+    /// Returns `context` followed by the plaintext of the output of [`Self::seal_deterministic`], or
+    /// `None` if authentication fails.
+    pub(super) fn open_deterministic(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+        let (nonce, ciphertext) = sealed.split_first_chunk()?;
+        let (nonce, mut output) = (
+            Nonce::assume_unique_for_key(*nonce),
+            [context, ciphertext].concat(),
+        );
+        let key = &self.deterministic_key;
+        let plain = key.open_in_place(nonce, Aad::from(context), &mut output[context.len()..]);
+        let len = plain.ok()?.len();
+        output.truncate(context.len() + len);
+        Some(output)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seal(cipher: &Cipher) -> Vec<u8> {
+        let mut sealed = Vec::new();
+        cipher.seal(b"row", b"secret", &mut sealed);
+        sealed
+    }
+
+    #[test]
+    fn value_opens_only_unmodified_with_its_key_and_context() {
+        let (cipher, sealed) = (Cipher::new(&[1; 32]), seal(&Cipher::new(&[1; 32])));
+        assert_eq!(sealed.len(), 6 + SEALED_OVERHEAD_BYTES);
+        assert_eq!(cipher.open(b"row", sealed.clone()).unwrap(), b"secret");
+        assert_eq!(cipher.open(b"other", sealed.clone()), None);
+        assert_eq!(Cipher::new(&[2; 32]).open(b"row", sealed.clone()), None);
+        for index in 0..sealed.len() {
+            let mut modified = sealed.clone();
+            modified[index] ^= 1;
+            assert_eq!(cipher.open(b"row", modified), None, "byte {index}");
+            assert_eq!(cipher.open(b"row", sealed[..index].to_vec()), None);
+        }
+    }
+
+    #[test]
+    fn restarts_and_exhausted_counters_use_new_subkeys() {
+        let cipher = Cipher::new(&[1; 32]);
+        let (first, second) = (seal(&cipher), seal(&cipher));
+        assert_ne!(first[..HEADER_BYTES], second[..HEADER_BYTES]);
+        cipher.current.lock().counter = COUNTER_MAX;
+        for later in [seal(&cipher), seal(&Cipher::new(&[1; 32]))] {
+            assert_ne!(later[..SALT_BYTES], first[..SALT_BYTES]);
+            assert!(cipher.open(b"row", later).is_some());
+        }
+    }
+}

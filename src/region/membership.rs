@@ -77,10 +77,6 @@ impl Membership {
             u16::try_from(found).unwrap_or(u16::MAX)
         };
         let view_of = |node: NodeId, member: Option<(MemberId, NodeRole)>| {
-            let is_connected = || {
-                let view = self.nodes.view(&node, now);
-                view.is_some_and(|view| view.down_reason.is_none())
-            };
             let is_suspected = member.is_some_and(|(member, _)| suspected.contains(&member));
             RegionNodeView {
                 node,
@@ -91,7 +87,7 @@ impl Membership {
                     None => NodeState::NotAdded,
                 },
                 incarnation: member.map(|(member, _)| member.incarnation),
-                is_reachable: node == self.consensus.local_id.node || (!is_suspected && is_connected()),
+                is_reachable: !is_suspected && self.is_connected(node),
                 replicas: member.map_or(0, |(member, _)| count(&|group| group.nodes.contains_key(&member))),
                 votes: member.map_or(0, |(member, _)| count(&|group| group.voters.contains(member))),
                 leads: count(&|members| self.groups.leader(members.group.first) == Some(node)),
@@ -118,6 +114,11 @@ impl Membership {
             unsettled_placements: Vec::new(),
             groups: groups.iter().map(|members| self.group_view(members)).collect(),
         }
+    }
+
+    fn is_connected(&self, node: NodeId) -> bool {
+        let view = self.nodes.view(&node, self.consensus.now());
+        node == self.consensus.local_id.node || view.is_some_and(|view| view.down_reason.is_none())
     }
 
     fn group_view(&self, members: &GroupMembers) -> RegionGroupView {
@@ -433,9 +434,10 @@ impl Membership {
             return Err(ChangeNodeError::LastNode(node));
         }
         let factor = self.consensus.factor.get();
+        // The failure detector can take seconds to suspect a node whose connection has closed.
         let unreachable: BTreeSet<NodeId> = remaining
             .iter()
-            .filter(|other| suspected.contains(other))
+            .filter(|other| suspected.contains(other) || !self.is_connected(other.node))
             .map(|other| other.node)
             .collect();
         let voters = remaining.len().min(factor);

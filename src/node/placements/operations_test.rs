@@ -1,5 +1,7 @@
 //! Tests that placement engines follow the commands for nodes, links and roles.
 
+use std::sync::Arc;
+
 use serde_json::{Value, json};
 
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -68,8 +70,11 @@ async fn removal_waits_for_the_placement_and_the_replacement_joins_it() {
     let copy = Box::pin(break_engine(&mut cluster, "eu-2")).await;
     wait_for_warning(&cluster[1], "placement p is not running").await;
     cluster.assert_writes_replicate("global").await;
-    let engine = cluster[0].engine("p").unwrap();
-    until(async || !engine.coordinator.node_admin.nodes().await.nodes[1].is_reachable).await;
+    // The closed connections must suffice, because eu-2 is suspected only a second later.
+    for node in [&cluster[0], &cluster[2]] {
+        let table = Arc::clone(&node.engine("p").unwrap().handles.nodes);
+        until(async || table.outbound_number(&cluster[1].id).is_none()).await;
+    }
     cluster[0]
         .write("POST /v1/cluster/nodes/eu-3/remove?fewer_replicas=true", "")
         .await;

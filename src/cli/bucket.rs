@@ -4,7 +4,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, json};
 
 use crate::cli::bucket_logging::{self, LoggingArgs};
-use crate::cli::client::s3::Bucket;
+use crate::cli::client::s3::{Bucket, parse_bucket};
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
 use crate::cli::lock::BucketLockArgs;
@@ -49,6 +49,7 @@ enum S3Command {
     /// Create a bucket; --placement confines it to a set of regions
     Create {
         /// Bucket name: 3 to 63 characters of a-z, 0-9, '-' and '.'
+        #[arg(value_parser = parse_bucket)]
         name: String,
         /// Region that executes conditional writes [default: the region that receives this request]
         #[arg(long, value_name = "REGION")]
@@ -58,13 +59,17 @@ enum S3Command {
     #[command(visible_alias = "ls")]
     List,
     /// Delete an empty bucket
-    Rm { name: String },
+    Rm {
+        #[arg(value_parser = parse_bucket)]
+        name: String,
+    },
     /// Show or enable Object Lock, and set the default retention
     Lock(BucketLockArgs),
     /// Show, enable or disable the server access logs of a bucket
     Logging(LoggingArgs),
     /// Show or change the versioning state of a bucket
     Versioning {
+        #[arg(value_parser = parse_bucket)]
         name: String,
         #[arg(value_enum)]
         change: Option<VersioningChange>,

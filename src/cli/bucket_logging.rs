@@ -3,7 +3,8 @@
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::cli::client::s3::{Logging, S3Client};
+use crate::cli::client::ClientError;
+use crate::cli::client::s3::{Logging, S3Client, parse_bucket};
 use crate::cli::client_command::Context;
 use crate::cli::error::CliError;
 use crate::model::policy::LOG_SERVICE;
@@ -11,9 +12,10 @@ use crate::model::policy::LOG_SERVICE;
 /// Arguments of `bucket logging`.
 #[derive(Debug, Args)]
 pub(super) struct LoggingArgs {
+    #[arg(value_parser = parse_bucket)]
     name: String,
     /// Enable logging, and deliver the logs to this bucket
-    #[arg(long, value_name = "BUCKET")]
+    #[arg(long, value_name = "BUCKET", value_parser = parse_bucket)]
     target: Option<String>,
     /// Prefix for the keys of the log objects
     #[arg(long, requires = "target")]
@@ -53,21 +55,29 @@ pub(super) async fn run(args: LoggingArgs, s3: &S3Client, context: &mut Context)
         prefix: args.prefix.unwrap_or_default(),
         partition_by: args.partition_by.map(|date| format!("{date:?}")),
     };
-    if args.grant {
-        let policy = s3.policy(&logging.target).await?;
-        let policy = with_grant(policy, &args.name, &logging);
-        s3.set_policy(&logging.target, &policy).await?;
+    if !args.grant {
+        return Ok(s3.set_logging(&args.name, Some(&logging)).await?);
     }
-    Ok(s3.set_logging(&args.name, Some(&logging)).await?)
+    let previous = s3.policy(&logging.target).await?;
+    let policy = with_grant(previous.clone(), &args.name, &logging);
+    s3.set_policy(&logging.target, Some(&policy)).await?;
+    let result = s3.set_logging(&args.name, Some(&logging)).await;
+    // After a server error, logging may be enabled and need the grant.
+    if matches!(&result, Err(ClientError::Rejected { problem, .. }) if problem.status < 500) {
+        s3.set_policy(&logging.target, previous.as_ref()).await?;
+    }
+    Ok(result?)
 }
 
 /// Returns the target's policy with a statement that accepts the logs of `source`.
 fn with_grant(policy: Option<Value>, source: &str, logging: &Logging) -> Value {
+    let prefix = logging.prefix.replace('$', "${$}");
+    let prefix = prefix.replace('*', "${*}").replace('?', "${?}");
     let grant = json!({
         "Effect": "Allow",
         "Principal": { "Service": LOG_SERVICE },
         "Action": "s3:PutObject",
-        "Resource": format!("arn:aws:s3:::{}/{}*", logging.target, logging.prefix),
+        "Resource": format!("arn:aws:s3:::{}/{prefix}*", logging.target),
         "Condition": { "ArnLike": { "aws:SourceArn": format!("arn:aws:s3:::{source}") } },
     });
     let mut policy = policy

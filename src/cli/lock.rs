@@ -5,7 +5,7 @@ use std::time::UNIX_EPOCH;
 use clap::{ArgGroup, Args, ValueEnum};
 use serde_json::json;
 
-use crate::cli::client::s3::{ObjectName, S3Client};
+use crate::cli::client::s3::{ObjectName, S3Client, parse_bucket};
 use crate::cli::client_command::Context;
 use crate::cli::error::CliError;
 use crate::model::hlc::WallTime;
@@ -27,11 +27,12 @@ fn parse_time(text: &str) -> Result<WallTime, &'static str> {
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("period").requires("mode")))]
 pub(crate) struct BucketLockArgs {
+    #[arg(value_parser = parse_bucket)]
     name: String,
-    /// Enable Object Lock and versioning permanently, and replace the default retention
+    /// Enable Object Lock and versioning permanently
     #[arg(long)]
     enable: bool,
-    /// Default retention mode of new versions: governance or compliance [default: no retention]
+    /// Default retention mode of new versions: governance or compliance [default: unchanged]
     #[arg(long, value_parser = parse_mode, requires_all = ["enable", "period"])]
     mode: Option<Mode>,
     /// Default retention period in days
@@ -40,19 +41,26 @@ pub(crate) struct BucketLockArgs {
     /// Default retention period in years
     #[arg(long, value_name = "N", group = "period")]
     years: Option<u16>,
+    /// Remove the default retention
+    #[arg(long, requires = "enable", conflicts_with = "mode")]
+    no_default: bool,
 }
 
 impl BucketLockArgs {
     pub(crate) async fn run(self, s3: &S3Client, context: &mut Context) -> Result<(), CliError> {
         if self.enable {
-            let default = self
-                .mode
-                .zip(self.days.or(self.years))
-                .map(|(mode, count)| DefaultRetention {
-                    mode,
-                    count,
-                    is_in_years: self.years.is_some(),
-                });
+            let (mut mode, mut days, mut years) = (self.mode, self.days, self.years);
+            if mode.is_none()
+                && !self.no_default
+                && let (_, Some(current)) = s3.object_lock(&self.name).await?
+            {
+                (mode, days, years) = (Mode::parse(&current.mode), current.days, current.years);
+            }
+            let default = mode.zip(days.or(years)).map(|(mode, count)| DefaultRetention {
+                mode,
+                count,
+                is_in_years: years.is_some(),
+            });
             s3.set_versioning(&self.name, true).await?;
             return Ok(s3.set_object_lock(&self.name, default).await?);
         }

@@ -60,7 +60,8 @@ pub(crate) async fn run(args: ReadmitArgs, context: &mut Context) -> Result<Outc
             .unwrap_or_else(|| format!("{region}-unshipped.jsonl").into());
         let summary = export(&client, region, path).await?;
         note(&format!(
-            "exported {} to {}; erasures since the eviction do not apply to this file",
+            "exported {} to {}; erasures since the eviction do not apply to this file\n\
+             placements are not exported: keep the directory `placements` of each node, if there is one",
             text::plural(summary.writes, "unshipped write"),
             summary.file.display()
         ));

@@ -104,10 +104,11 @@ impl S3Client {
             .map_err(|error| self.client.invalid_response(error.to_string(), &operation))
     }
 
-    pub(crate) async fn set_policy(&self, bucket: &str, policy: &Value) -> Result<(), ClientError> {
+    /// Replaces the policy of a bucket, or deletes it if `policy` is `None`.
+    pub(crate) async fn set_policy(&self, bucket: &str, policy: Option<&Value>) -> Result<(), ClientError> {
         let path = RequestPath::for_object(bucket, "").query("policy", "");
-        let mut request = Request::new(Method::PUT, path);
-        request.body = policy.to_string().into();
+        let mut request = Request::new(policy.map_or(Method::DELETE, |_| Method::PUT), path);
+        request.body = policy.map(Value::to_string).unwrap_or_default().into();
         let operation = || format!("set the policy of {bucket}");
         self.send(request, 0, &operation).await.map(drop)
     }

@@ -74,6 +74,14 @@ impl FromStr for ObjectName {
     }
 }
 
+/// Parses a bucket name. A request for a name with a slash would modify an object instead.
+pub(crate) fn parse_bucket(text: &str) -> Result<String, &'static str> {
+    match text.parse() {
+        Ok(ObjectName { bucket, key }) if key.is_empty() => Ok(bucket),
+        _ => Err("use a bucket name without a key or tenant; the access key determines the tenant"),
+    }
+}
+
 /// Object metadata returned by `HeadObject`.
 #[derive(Debug, Clone)]
 pub(crate) struct ObjectHead {
@@ -184,7 +192,8 @@ impl S3Client {
         let operation = || format!("get the metadata of {object}");
         let response = match self.send(request, 0, &operation).await {
             Err(ClientError::Rejected { problem, .. }) if problem.status == 404 => return Ok(None),
-            result => result?,
+            Err(error) => return Err(self.explain_rejected_head(object, error).await),
+            Ok(response) => response,
         };
         let size = response
             .header("content-length")
@@ -198,6 +207,15 @@ impl S3Client {
             etag,
             headers: response.headers,
         }))
+    }
+
+    /// Repeats an invalid HEAD request as a GET, whose response has a body with the reason.
+    async fn explain_rejected_head(&self, object: &ObjectName, error: ClientError) -> ClientError {
+        if !matches!(&error, ClientError::Rejected { problem, .. } if problem.status == 400) {
+            return error;
+        }
+        let first_byte = self.get_range(object, "*", 0..1, None).await;
+        first_byte.err().unwrap_or(error)
     }
 
     /// Reads a byte range of an object. Fails if the object no longer matches `etag`.
@@ -325,6 +343,12 @@ fn problem(status: StatusCode, body: &[u8]) -> Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn bucket_names_cannot_denote_objects() {
+        assert_eq!(parse_bucket("s3://reports/").as_deref(), Ok("reports"));
+        assert!(parse_bucket("reports/precious").is_err() && parse_bucket("").is_err());
+    }
 
     #[test]
     fn objects_are_named_by_bucket_and_key() {

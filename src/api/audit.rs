@@ -35,10 +35,13 @@ const DISCONNECTED: u16 = 499;
 /// Query parameters of cluster endpoints that can contain keys.
 const KEY_PARAMETERS: [&str; 3] = ["after", "key", "prefix"];
 
-/// The part of a request that is omitted from the log because of a placement.
+/// The part of a request that is omitted from the log because of a placement or of encryption at
+/// rest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Withheld {
     Nothing,
+    /// Set members, field names and search conditions.
+    Values,
     /// The [`KEY_PARAMETERS`].
     Parameters,
     /// The query, and everything in the resource after the namespace.
@@ -51,6 +54,13 @@ impl Withheld {
     fn redact(self, call: &mut Call) {
         let end = match self {
             Self::Nothing => return,
+            Self::Values => {
+                // The resource consists of the namespace, the key, and the member or field name.
+                if let Some((slash, _)) = call.resource.match_indices('/').nth(1) {
+                    call.resource.replace_range(slash + 1.., "?");
+                }
+                return call.parameters.retain(|name, _| name != "after" && name != "q");
+            }
             Self::Parameters => {
                 return call
                     .parameters
@@ -166,13 +176,17 @@ impl AuditedRequest {
     /// resource must start with `namespace`, which is `None` if it is invalid or unknown.
     pub(crate) fn confine(&mut self, security: &Security, namespace: Option<&Namespace>) {
         if !security.residency.may_log(namespace) {
-            self.withheld = namespace.map_or(Withheld::Resource, |_| Withheld::Keys);
-            self.withheld.redact(&mut self.call);
+            self.withhold(namespace.map_or(Withheld::Resource, |_| Withheld::Keys));
         }
         // The client may have intended the namespace of any tenant.
         if matches!(self.client, Client::Anonymous(_)) && !security.residency.may_log(None) {
             self.withheld_if_rejected = Withheld::Resource;
         }
+    }
+
+    fn withhold(&mut self, withheld: Withheld) {
+        self.withheld = withheld;
+        withheld.redact(&mut self.call);
     }
 
     /// Records the parameters of a request that is about to execute. If the request is an
@@ -372,6 +386,9 @@ impl<'a> AuditTrail<'a> {
             AuditedRequest::new(security, parts, &self.identity, required, is_security_event, call)?;
         let namespace = native::namespace(&audited.naming(), route, parts);
         if route.endpoint.is_in_namespace() {
+            if security.encrypts_at_rest && has_values_in_url(route.endpoint.path) {
+                audited.withhold(Withheld::Values);
+            }
             audited.confine(security, namespace.as_ref());
         } else if !security.residency.may_log(
             namespace
@@ -399,6 +416,13 @@ impl Drop for AuditTrail<'_> {
             audited.disconnected(self.security);
         }
     }
+}
+
+/// Returns whether the URLs of an endpoint can contain data that encryption at rest protects.
+fn has_values_in_url(path: &str) -> bool {
+    ["/sets/{key}", "/maps/{key}", "/search"]
+        .iter()
+        .any(|part| path.contains(part))
 }
 
 fn describe_call(

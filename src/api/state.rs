@@ -30,6 +30,7 @@ use crate::coordinator::kms_keys::KmsKeys;
 use crate::coordinator::merge_handlers::MergeHandlers;
 use crate::coordinator::node_admin::NodeAdmin;
 use crate::coordinator::placement_admin::PlacementAdmin;
+use crate::coordinator::placements::PlacementRouter;
 use crate::coordinator::region_admin::RegionAdmin;
 use crate::coordinator::regions::Regions;
 use crate::coordinator::replication_admin::ReplicationAdmin;
@@ -74,8 +75,6 @@ pub(crate) struct ApiSettings {
     pub(crate) s3_global_names: bool,
     /// Whether new S3 buckets have ACLs enabled by default.
     pub(crate) s3_acls: bool,
-    /// Whether `[encryption]` is configured, which SSE-S3 and SSE-KMS require.
-    pub(crate) encrypts_at_rest: bool,
     /// The destinations that notification configurations may refer to.
     pub(crate) sinks: Vec<SinkConfig>,
 }
@@ -87,6 +86,8 @@ pub(crate) struct Security {
     pub(crate) rate_limiter: Arc<RateLimiter>,
     pub(crate) sign_ins: SignInThrottle,
     pub(crate) residency: Residency,
+    /// Whether `[encryption]` is configured.
+    pub(crate) encrypts_at_rest: bool,
     /// `None` if auditing is disabled.
     pub(crate) audit: Option<Arc<AuditLog>>,
     pub(crate) clock: Arc<ClusterClock>,
@@ -132,6 +133,7 @@ pub(crate) struct ClusterApi {
     pub(crate) objects: Objects,
     pub(crate) security: Arc<Security>,
     pub(crate) region_admin: Arc<RegionAdmin>,
+    pub(crate) placements: Arc<PlacementRouter>,
     pub(crate) placement_admin: Arc<PlacementAdmin>,
     pub(crate) erasures: Arc<Erasures>,
     pub(crate) merge_handlers: Arc<MergeHandlers>,

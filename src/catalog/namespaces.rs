@@ -287,11 +287,7 @@ impl NamespaceCatalog {
         let mut buckets = self.buckets().into_iter();
         match buckets.find(|(name, bucket)| scope.covers(name) && bucket.has_object_lock()) {
             None => Ok(()),
-            Some((name, _)) => Err(RegionError::Conflict(format!(
-                "the bucket {} has Object Lock enabled, so nothing was changed: delete its versions \
-                 once their locks have ended, and then delete the bucket",
-                name.unqualified_name()
-            ))),
+            Some((name, _)) => Err(object_lock_error(&name)),
         }
     }
 
@@ -616,6 +612,15 @@ fn to_stored_takeover(takeover: &Takeover) -> StoredTakeover {
             .as_ref()
             .map(|needs| needs.iter().map(to_dots).collect()),
     }
+}
+
+/// Returns the error for an operation that would destroy the versions of a bucket with Object Lock.
+pub(crate) fn object_lock_error(bucket: &Namespace) -> RegionError {
+    RegionError::Conflict(format!(
+        "the request was rejected because the bucket {} has Object Lock enabled: delete its versions \
+         once their locks have ended, and then delete the bucket",
+        bucket.unqualified_name()
+    ))
 }
 
 #[cfg(test)]

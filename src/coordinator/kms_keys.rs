@@ -22,8 +22,7 @@ use crate::model::change::Content;
 use crate::model::errors::RegionError;
 use crate::model::ids::{KmsKeyName, Namespace, Tenant};
 use crate::model::limits;
-use crate::model::request::{Operation, Precondition, Query, WriteRequest};
-use crate::model::results::QueryResult;
+use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::model::sse::{DEFAULT_KEY, KmsKeyId};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::storage::Database;
@@ -245,20 +244,20 @@ impl KmsKeys {
         name: KmsKeyName,
         admission: &Admission,
     ) -> Result<(), RegionError> {
-        // Another region may have created a locked bucket, or a second secret with this name. The
-        // barrier covers all partitions, so its namespace is arbitrary.
-        let namespace = Namespace::from_stored("kms-keys").expect("the name is valid");
-        let subrequests = self.executor.subrequests(admission);
-        Box::pin(
-            self.regions
-                .catch_up_with_all_regions(&namespace, STEP_TIMEOUT, subrequests),
-        )
-        .await?;
-        let keys = self.current(tenant, Some(name)).await?;
-        if keys.is_empty() {
-            return Err(not_found(name));
-        }
-        Box::pin(self.check_no_locks(tenant, name)).await?;
+        self.destroyable_secrets(tenant, name, admission).await?;
+        // A bucket can get Object Lock at any time. While the key is disabled everywhere, no
+        // client can lock a readable object, so only `kms enable` can invalidate the second check.
+        let marker = [(KmsRecord::Disabled, Some(Vec::new()))];
+        self.write(tenant, name, marker, admission).await?;
+        self.confirm(name, admission).await?;
+        let keys = self.destroyable_secrets(tenant, name, admission).await;
+        let keys = keys.map_err(|error| RegionError::Unavailable {
+            reason: format!(
+                "KMS key {name} was disabled but not destroyed ({error}): repeat the request, or run \
+                 `atoll kms enable {name}`"
+            ),
+            outcome_unknown: true,
+        })?;
         for key in keys {
             let destroyed = StoredKey { secret: None, ..key };
             self.store(tenant, &destroyed, admission).await?;
@@ -268,38 +267,25 @@ impl KmsKeys {
         self.confirm(name, admission).await
     }
 
-    /// Fails if the tenant has a bucket with Object Lock in any engine.
-    async fn check_no_locks(&self, tenant: Option<Tenant>, name: KmsKeyName) -> Result<(), RegionError> {
-        let (mut summaries, placements) = (
-            Vec::from_iter(self.namespaces.summaries(tenant)),
-            &self.executor.placements,
-        );
-        for (placement, result) in placements.survey(tenant, Query::Summaries(tenant)).await {
-            match result {
-                Some(QueryResult::Summaries(found)) => summaries.extend(found),
-                _ if placements.regions(placement).is_empty() => {}
-                _ => {
-                    return Err(RegionError::unavailable(format!(
-                        "KMS key {name} was not destroyed, because placement {placement} may have locked \
-                         objects and is unreachable: try again"
-                    )));
-                }
-            }
+    /// Returns the secrets of a key that any region has created. Fails if the tenant has a bucket
+    /// with Object Lock.
+    async fn destroyable_secrets(
+        &self,
+        tenant: Option<Tenant>,
+        name: KmsKeyName,
+        admission: &Admission,
+    ) -> Result<Vec<StoredKey>, RegionError> {
+        // The barrier covers all partitions, so its namespace is arbitrary.
+        let namespace = Namespace::from_stored("kms-keys").expect("the name is valid");
+        let subrequests = self.executor.subrequests(admission);
+        let regions = &self.regions;
+        Box::pin(regions.catch_up_with_all_regions(&namespace, STEP_TIMEOUT, subrequests)).await?;
+        let keys = self.current(tenant, Some(name)).await?;
+        if keys.is_empty() {
+            return Err(not_found(name));
         }
-        let locked = summaries.iter().find(|(bucket, summary)| {
-            bucket.tenant() == tenant
-                && summary
-                    .bucket
-                    .as_ref()
-                    .is_some_and(|bucket| bucket.has_object_lock)
-        });
-        locked.map_or(Ok(()), |(bucket, _)| {
-            Err(RegionError::Conflict(format!(
-                "KMS key {name} was not destroyed, because bucket {} has Object Lock enabled: disable \
-                 the key instead, or delete the bucket first",
-                bucket.unqualified_name()
-            )))
-        })
+        Box::pin(self.executor.placements.check_no_object_lock(tenant)).await?;
+        Ok(keys)
     }
 
     /// Encrypts the keys of all tenants with the newest version of `auth.key`, and returns their

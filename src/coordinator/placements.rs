@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 use tokio::time::{Instant, timeout};
 
 use crate::catalog::access::AccessCatalog;
-use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::namespaces::{NamespaceCatalog, object_lock_error};
 use crate::coordinator::execution::system_query;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::membership::Membership;
@@ -206,6 +206,93 @@ impl PlacementRouter {
         let placements = self.namespaces.bindings.placements(tenant).into_iter();
         join_all(placements.map(|name| async move { (name, self.execute(Some(name), request).await.ok()) }))
             .await
+    }
+
+    /// Checks that no engine has a bucket of `tenant` with Object Lock.
+    ///
+    /// # Errors
+    /// Returns a conflict that names such a bucket. Otherwise fails if a placement cannot respond.
+    pub(crate) async fn check_no_object_lock(&self, tenant: Option<Tenant>) -> Result<(), RegionError> {
+        if self.is_used() {
+            self.catch_up().await?;
+        }
+        let (mut summaries, mut result) = (Vec::from_iter(self.namespaces.summaries(tenant)), Ok(()));
+        for (placement, found) in self.survey(tenant, Query::Summaries(tenant)).await {
+            match found {
+                Some(QueryResult::Summaries(found)) => summaries.extend(found),
+                _ if !self.exists(placement) => {}
+                _ if !self.may_have_data(placement) => {
+                    result = Err(RegionError::unavailable(format!(
+                        "placement {placement} was evicted with its last region, whose disks may hold \
+                         locked versions: to abandon them, run `atoll placement delete {placement}`"
+                    )));
+                }
+                _ => {
+                    result = Err(RegionError::unavailable(format!(
+                        "placement {placement} is unreachable and may have a bucket with Object Lock: \
+                         try again when one of its regions is reachable"
+                    )));
+                }
+            }
+        }
+        let locked = summaries
+            .iter()
+            .find(|(name, summary)| name.tenant() == tenant && summary.has_object_lock());
+        locked.map_or(result, |(bucket, _)| Err(object_lock_error(bucket)))
+    }
+
+    /// Checks that a region may be removed from a placement without shipping its writes. The region
+    /// then deletes its copy, which can hold the only replica of a locked version.
+    ///
+    /// # Errors
+    /// Fails if the placement has a bucket with Object Lock, or does not respond.
+    pub(crate) async fn check_forced_removal(&self, placement: PlacementName) -> Result<(), RegionError> {
+        let advice = "use `atoll region evict`, which does not delete the region's files";
+        match self.locked_bucket(placement).await {
+            Ok(None) => Ok(()),
+            Ok(Some(bucket)) => Err(RegionError::Conflict(format!(
+                "a forced removal from placement {placement} could delete locked versions, because the \
+                 bucket {bucket} has Object Lock enabled: {advice}"
+            ))),
+            Err(_) => Err(RegionError::unavailable(format!(
+                "placement {placement} did not respond and may have a bucket with Object Lock: try \
+                 again, or {advice}"
+            ))),
+        }
+    }
+
+    /// Checks that `region` does not serve the last copy of a bucket with Object Lock. A region
+    /// that does not respond passes, because a lost region must remain evictable.
+    pub(crate) async fn check_eviction(&self, region: RegionId) -> Result<(), RegionError> {
+        for placement in self.peers.list().placements() {
+            let name = placement.id.name;
+            if placement.has_last_copy_in(region)
+                && let Ok(Some(bucket)) = self.locked_bucket(name).await
+            {
+                return Err(RegionError::Conflict(format!(
+                    "region {region} has the last copy of the bucket {bucket}, which has Object Lock \
+                     enabled: first run `atoll placement add-region {name} REGION`"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns any bucket of a placement that has Object Lock.
+    async fn locked_bucket(&self, placement: PlacementName) -> Result<Option<Namespace>, RegionError> {
+        self.catch_up().await?;
+        if self.namespaces.bindings.bound_to(placement).is_empty() || !self.may_have_data(placement) {
+            return Ok(None);
+        }
+        let query = Request {
+            timeout: SURVEY_TIMEOUT,
+            ..system_query(Query::Summaries(None))
+        };
+        let QueryResult::Summaries(found) = self.execute(Some(placement), &query).await? else {
+            return Err(RegionError::unexpected());
+        };
+        let locked = found.into_iter().find(|(_, summary)| summary.has_object_lock());
+        Ok(locked.map(|(bucket, _)| bucket))
     }
 
     /// Returns the location for a namespace that is configured without naming a placement: the

@@ -249,10 +249,8 @@ impl Regions {
             let request = &request;
             let permit = subrequests.admission.acquire(Queue::ForwardedRequests).await;
             let querying = self.peers.voters().iter().map(|peer| async move {
-                let route = RegionRoute::new(
-                    peer.region(),
-                    "which may have objects or records in the namespace",
-                );
+                let route =
+                    RegionRoute::new(peer.region(), "which may have changes that affect this request");
                 let route =
                     route.with_advice("this operation needs every region; try again when all are reachable");
                 let response = self.execute_in(&route, request, timeout).await?;

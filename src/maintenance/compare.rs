@@ -21,9 +21,10 @@ use crate::maintenance::replicas::{ReplicaFinder, ReplicaSet};
 use crate::model::digest::LeafId;
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::model::limits;
+use crate::model::lock::Lock;
 use crate::model::mutation::{self, Mutation};
 use crate::model::reconciliation::{Reconciliation, ReplicaRows, reconcile};
-use crate::model::repair::{RowRepair, UnresolvedDivergence};
+use crate::model::repair::{EncodedRows, RowRepair, UnresolvedDivergence};
 use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle};
 use crate::peers::fetch_rows::{RowFetcher, fetch_digest};
@@ -34,6 +35,8 @@ use crate::storage::partition::{ReadError, Scrub, rows_changed};
 use crate::topology::group_table::GroupTable;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
+use crate::wire::keys::row::RowKey;
+use crate::wire::values::decode_row;
 
 /// Time allowed for in-flight changes to arrive before the next step of a comparison.
 const SETTLE_DELAY: Duration = Duration::from_millis(500);
@@ -247,7 +250,11 @@ impl Comparer {
                     others.push(ReplicaRows { id, rows, changed });
                 }
             }
-            Ok(reconcile(local, &rows, &others, count, trusted))
+            let mut found = reconcile(local, &rows, &others, count, trusted);
+            if trusted.is_some() {
+                keep_locked_versions(&mut found, &rows);
+            }
+            Ok(found)
         };
         let mut found = self.database.run(compare).await??;
         // The result is invalid if the replica was being installed or replaced during the
@@ -356,6 +363,29 @@ impl Comparer {
             Ok(correct)
         };
         Ok(self.database.run(read).await??)
+    }
+}
+
+/// Withdraws the repairs that would remove or weaken an Object Lock. An operator's choice of region
+/// must not end a lock, so the dates are not compared with this node's clock.
+fn keep_locked_versions<Id: Ord>(found: &mut Reconciliation<Id>, rows: &EncodedRows) {
+    let lock = |key: &Bytes, row: Option<&Bytes>| {
+        let record_type = RowKey::decode(key).ok().map(|key| key.row.record.record_type);
+        let row = record_type
+            .zip(row)
+            .and_then(|(record_type, row)| decode_row(record_type, row).ok());
+        Lock::of_row(row.as_ref())
+    };
+    let weakens_lock = |repair: &mut RowRepair| {
+        let new = lock(&repair.key, repair.row.as_ref());
+        new.merge(lock(&repair.key, rows.get(&repair.key))) != new
+    };
+    for repair in found.repairs.extract_if(.., weakens_lock) {
+        let key = describe_row_key(&repair.key);
+        tracing::error!(%key, "did not adopt the chosen region's row, because that would weaken an Object Lock: \
+             run `atoll repair --from` with a region that has the lock");
+        found.undecided.push(repair.key);
+        found.differing.append(&mut found.agreeing);
     }
 }
 

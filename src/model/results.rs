@@ -70,6 +70,14 @@ pub struct NamespaceSummary {
     pub merge_handler: Option<MergeHandler>,
 }
 
+impl NamespaceSummary {
+    /// Returns whether the namespace is a bucket with Object Lock.
+    #[must_use]
+    pub fn has_object_lock(&self) -> bool {
+        self.bucket.as_ref().is_some_and(|bucket| bucket.has_object_lock)
+    }
+}
+
 /// An entry in the list of buckets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketSummary {

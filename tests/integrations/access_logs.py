@@ -58,6 +58,8 @@ def validation(node):
     # runs-on/runs-on#241: a target without a grant must not be accepted and then stay empty.
     check_s3_error("AccessDenied", put, TargetBucket="logs")
     check_s3_error("MalformedXML", put, TargetBucket="logs", TargetObjectKeyFormat={"PartitionedPrefix": {"PartitionDateSource": "x"}})
+    cli(node, "bucket", "logging", "absent", "--target", "logs", "--grant", fails=True)
+    check_s3_error("NoSuchBucketPolicy", node.s3.get_bucket_policy, Bucket="logs")
     check("LoggingEnabled" not in node.s3.get_bucket_logging(Bucket="photos"), "a rejected configuration was stored")
 
 

@@ -30,6 +30,13 @@ class Secrets(Dataset):
         node.s3.put_object(**target, Body=b"", Tagging=f"t={self.value}", Metadata={"m": self.value})
         node.s3.delete_object(**target)
 
+    def send_in_urls(self, node):
+        """Sends requests that would put the value in the audit log."""
+        for path in f"urls/sets/k/{self.value}", f"urls/maps/k/{self.value}":
+            call(node, "PUT", path, content=b"1")
+        for path in f"urls/sets/k?after={self.value}", f"urls/maps/k?after={self.value}", f"{self.bucket}/search?q=tag.t={self.value}":
+            call(node, "GET", path)
+
     def write_conflict(self, node):
         operations = [
             {"op": "put", "type": "register", "key": "{c}", "value": f"{self.value} {node.name}"},
@@ -126,6 +133,29 @@ def check_tampering(sandbox):
     check(result.returncode == 1 and "authentication failed" in result.stdout, f"verify missed the modification: {result}")
 
 
+def check_rolling_conversion(sandbox):
+    """Enables encryption node by node in a region that keeps serving, and rotates its root key."""
+    cluster, secrets = sandbox.cluster("rolling", nodes=3, partitions=4, prepare=new_keys), Secrets("shop", "photos")
+    cluster.create_bucket("photos")
+    secrets.write(cluster.nodes[0], "before")
+    cluster.tables += KEY_FILES
+    cluster.write_config()
+    for node, other in zip(cluster.nodes, cluster.nodes[1:] + cluster.nodes[:1]):
+        node.kill()
+        secrets.write(other, f"without {node.name}")
+        restart(cluster, node)
+    until("old data is encrypted", lambda: all(not node.get("/v1/cluster/encryption")["unencrypted_bytes"] for node in cluster.nodes))
+    before = root_keys(cluster)
+    with Load([lambda number, node=node: strict_round_trip(node, secrets.value, number) for node in cluster.nodes]) as load:
+        load.advance(3)
+        new_keys(cluster)
+        after = root_keys(cluster, "rewrap")
+        load.advance(3)
+    check(len(after) == 3 and not set(before.values()) & set(after.values()), f"a root key was not replaced: {after}")
+    verify_everywhere(cluster, secrets)
+    check_no_plaintext(cluster, secrets)
+
+
 @case
 def encryption(sandbox):
     backup = {"target": sandbox.directory / "backup", "key_file": sandbox.file("backup.key", uuid.uuid4().hex * 2)}
@@ -176,6 +206,7 @@ def encryption(sandbox):
     for node in cluster.nodes:
         secrets.write_conflict(node)
         secrets.write(node, "paused")
+        secrets.send_in_urls(node)
     cli(first, "link", "resume", second.region)
     cli(last, "link", "resume", second.region)
     placed.write(second, "after")
@@ -190,6 +221,7 @@ def encryption(sandbox):
     create_point(first)
     cluster.stop_and_verify()
     check_no_plaintext(cluster, secrets, backup["target"])
+    check(any("urls/k/?" in file.read_text() for file in first.data.glob("audit/*")), "the requests were not audited")
     check(secrets.files_with_plaintext(last.data)[0], "the search does not find key names")
 
     note("restoring the backup into three nodes with another root key")
@@ -198,6 +230,7 @@ def encryption(sandbox):
     restore(clone.nodes[0], "--all")
     verify_everywhere(clone, secrets)
     check_no_plaintext(clone, secrets)
+    check_rolling_conversion(sandbox)
     check_tampering(sandbox)
     return "no plaintext on any node or in the backup after enabling, rotation, conflicts, crashes and a resync"
 

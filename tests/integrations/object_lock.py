@@ -10,11 +10,13 @@ import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
+from unittest import mock
 
 import httpx
 from botocore.exceptions import ClientError
-from cluster import REGIONS, Failed, Skipped, command, until
+from cluster import REGIONS, Failed, Skipped, client, command, until
 from harness import MIB, case, check, cli, cli_json, note, request, table
+from sse import sign_in
 
 BUCKET = "vault"
 DAY = timedelta(days=1)
@@ -43,9 +45,11 @@ class Scenario:
     def __init__(self, sandbox):
         def prepare(cluster):
             cluster.objects += ", lifecycle_interval_ms = 2000"
+            cluster.run("key", "init", "--dir", cluster.certificates)
 
         backup = table("backup", name="main", target=sandbox.directory / "backup", region=REGIONS[0])
-        self.cluster = sandbox.cluster("lock", backup, regions=REGIONS, partitions=4, prepare=prepare)
+        self.cluster = sandbox.cluster("lock", '\n[auth]\nanonymous = "admin"\n' + backup, regions=REGIONS, partitions=4, prepare=prepare)
+        sandbox.enter_context(mock.patch.dict(os.environ, ATOLL_KEY=sign_in(sandbox, self.cluster)))
         self.nodes = self.home, self.west, self.south = self.cluster.nodes
         self.home.s3.create_bucket(Bucket=BUCKET, ObjectLockEnabledForBucket=True)
         # The versions that must survive, with their contents.
@@ -187,6 +191,7 @@ class Scenario:
         cli(self.home, *restore, "--into", "restored")
         check(cli_json(self.home, "bucket", "lock", "restored")["object_lock"], "the copy has no Object Lock")
         rejected(DENIED, self.home.s3.delete_object, Bucket="restored", **version)
+        cli(self.home, "backup", "restore", "--yes", "--all", "--at", f"{point + timedelta(seconds=1):%FT%TZ}", fails=True)
 
     def placements(self):
         cli(self.home, "placement", "create", "private", self.west.region, "--partitions", 4)
@@ -199,7 +204,30 @@ class Scenario:
             output = cli(self.west, *arguments, fails=True)
             check("Object Lock" in output, output)
         cli(self.home, "namespace", "put", "placed", "--placement", "global", fails=True)
-        self.south.s3.head_object(Bucket="placed", Key="scan", VersionId=version)
+        check("Object Lock" in cli(self.home, "region", "evict", self.west.region, "--force", "--yes", fails=True), "wrong error")
+        cli(self.home, "placement", "add-region", "private", self.home.region)
+        output = cli(self.home, "placement", "remove-region", "private", self.west.region, "--force", "--yes", fails=True)
+        check("Object Lock" in output, output)
+        cli(self.home, "placement", "remove-region", "private", self.west.region)
+        version = {"Bucket": "placed", "Key": "scan", "VersionId": version}
+        self.south.s3.head_object(**version)
+        rejected(DENIED, self.south.s3.delete_object, **version)
+
+    def tenants(self):
+        """A rejected drop or erasure of a tenant leaves its access keys and other data intact."""
+        created = cli(self.home, "key", "create", "ada", "--role", "admin", "--tenant", "acme", "--auth-key", self.cluster.certificates / "auth.key")
+        s3 = client(self.south.s3_url, attempts=10, key=re.search(r"\w+\.[\w-]{30,}", created)[0])
+        until("the access key is accepted", s3.list_buckets)
+        location = {"LocationConstraint": "private"}
+        s3.create_bucket(Bucket="records", CreateBucketConfiguration=location, ObjectLockEnabledForBucket=True)
+        s3.create_bucket(Bucket="scratch")
+        s3.put_object(Bucket="records", Key="a", ObjectLockLegalHoldStatus="ON")
+        s3.put_object(Bucket="scratch", Key="a")
+        for arguments in ("namespace", "drop", "acme/", "--yes", "--force"), ("erase", "tenant", "acme", "--yes"):
+            output = cli(self.south, *arguments, fails=True)
+            check("records has Object Lock" in output, output)
+        for bucket in "records", "scratch":
+            s3.head_object(Bucket=bucket, Key="a")
 
     def lifecycle(self):
         """noobaa/noobaa-core#9868: noncurrent versions expire only after their locks have ended."""
@@ -225,14 +253,31 @@ class Scenario:
         self.restart({self.west: self.offset, self.south: 60 * DAY})
         time.sleep(4)
 
+    def eviction(self):
+        """The home region is lost directly after it has acknowledged a lock."""
+        self.restart(dict.fromkeys(self.nodes, self.offset))
+        set_default(self.home, BUCKET)
+        version, body = self.put(self.home, "evicted", MIB)
+        self.cluster.converge()
+        self.set_links(self.west, "pause")
+        self.south.s3.put_object_legal_hold(Bucket=BUCKET, **version, LegalHold={"Status": "ON"})
+        self.protected.append((version, body))
+        self.south.kill()
+        self.set_links(self.west, "resume")
+        cli(self.west, "region", "evict", self.south.region, "--yes", "--force")
+        for version, body in self.protected:
+            rejected(DENIED, self.west.s3.delete_object, **version, BypassGovernanceRetention=True)
+            check(self.west.s3.get_object(Bucket=BUCKET, **version)["Body"].read() == body, f"{version} differs after the eviction")
+
 
 @case
 def object_lock(sandbox):
     scenario = Scenario(sandbox)
-    for step in "uploads", "policies", "races", "takeover", "commands", "placements", "lifecycle", "clocks":
+    for step in "uploads", "policies", "races", "takeover", "commands", "placements", "tenants", "lifecycle", "clocks":
         getattr(scenario, step)()
         scenario.verify(step)
-    return f"{len(scenario.protected)} locked versions survived deletes, a takeover, restores, lifecycle rules and wrong clocks"
+    scenario.eviction()
+    return f"{len(scenario.protected)} locked versions survived deletes, a takeover, restores, lifecycle rules, wrong clocks and an eviction"
 
 
 @case
@@ -244,6 +289,7 @@ def locked_backups(sandbox):
     cli(node, "bucket", "create", BUCKET)
     node.s3.put_object(Bucket=BUCKET, Key="unversioned")
     cli(node, "bucket", "lock", BUCKET, "--enable", "--mode", "compliance", "--days", 30)
+    cli(node, "bucket", "lock", BUCKET, "--enable")
     check("compliance, 30 days" in cli(node, "bucket", "lock", BUCKET), "the default retention is not shown")
     rejected("InvalidRequest", node.s3.put_object_legal_hold, Key="unversioned", LegalHold={"Status": "ON"})
     source, target = sandbox.directory / "source", sandbox.directory / "target"

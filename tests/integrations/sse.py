@@ -18,7 +18,7 @@ from console import Console
 from harness import MIB, case, check, cli, cli_json
 
 BUCKET, FRAME = "vault", 64 << 10
-ENCRYPTION = '\n[encryption]\nkey_file = "root.key"\n'
+ENCRYPTION = '\n[encryption]\nkey_file = "{region}.root"\n'
 KEY, OTHER_KEY = secrets.token_hex(16), secrets.token_hex(16)
 ENCODED_KEY, KEY_MD5 = (base64.b64encode(data).decode() for data in (KEY.encode(), hashlib.md5(KEY.encode()).digest()))
 
@@ -55,7 +55,9 @@ def start(sandbox, name, tables, auth_key=None, **options):
 
     def prepare(cluster):
         cluster.certificates.mkdir()
-        (cluster.certificates / "root.key").write_text(secrets.token_hex(32) + "\n")
+        cluster.objects += ", access_log_interval_ms = 1000"
+        for region in cluster.regions:
+            (cluster.certificates / f"{region}.root").write_text(secrets.token_hex(32) + "\n")
         if auth_key:
             shutil.copy(auth_key, cluster.certificates)
         else:
@@ -65,14 +67,21 @@ def start(sandbox, name, tables, auth_key=None, **options):
 
 
 def sign_in(sandbox, cluster):
-    """Creates an access key for all S3 clients."""
+    """Creates an access key for all S3 clients except `atoll`, and returns it."""
     created = cli(cluster.nodes[0], "key", "create", "tester", "--role", "admin", "--auth-key", cluster.certificates / "auth.key")
     key = re.search(r"\w+\.[\w-]{30,}", created)[0]
     key_id, secret = key.split(".")
     sandbox.enter_context(mock.patch.dict(os.environ, AWS_ACCESS_KEY_ID=key_id, AWS_SECRET_ACCESS_KEY=secret))
     for node in cluster.nodes:
-        node.s3 = client(node.s3_url, attempts=10, key=key)
+        node.s3, node.s3_once = (client(node.s3_url, attempts, key) for attempts in (10, 1))
         until(f"{node.name} accepts the access key", node.s3.list_buckets)
+    return key
+
+
+def cli_signed(node, *arguments, **options):
+    """Runs a client command with the access key from `sign_in`."""
+    with mock.patch.dict(os.environ, ATOLL_KEY="{AWS_ACCESS_KEY_ID}.{AWS_SECRET_ACCESS_KEY}".format_map(os.environ)):
+        return cli(node, *arguments, **options)
 
 
 def upload_parts(nodes, key, parts, mode):
@@ -224,6 +233,7 @@ def check_keys(sandbox, cluster):
     cli(third, "kms", "disable", "shared")
     for node in nodes:
         rejected("KMS.DisabledException", node.s3.get_object, Key=first.region)
+    check("is disabled" in cli_signed(first, "object", "get", f"{BUCKET}/{first.region}", "-", fails=True), "the CLI hides the reason")
     cli(first, "kms", "enable", "shared")
     # Replace auth.key completely.
     auth_key = cluster.certificates / "auth.key"
@@ -247,6 +257,39 @@ def check_keys(sandbox, cluster):
     for node, writer in itertools.product(nodes, (first, second)):
         rejected("KMS.KMSInvalidStateException", node.s3.get_object, Key=writer.region)
     return at
+
+
+def check_with_other_features(cluster):
+    """Uses SSE-KMS in a placement, for access logs, and for a locked version."""
+    first, second, third = cluster.nodes
+    default = {"Rules": [{"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "aws:kms", "KMSMasterKeyID": "payroll"}}]}
+    cluster.create_bucket("logs")
+    cluster.create_bucket("logged")
+    first.s3.put_bucket_encryption(Bucket="logs", ServerSideEncryptionConfiguration=default)
+    cli_signed(first, "bucket", "logging", "logged", "--target", "logs", "--grant")
+    first.s3.put_object(Bucket="logged", Key="entry")
+    log = until("a log is delivered", lambda: third.s3.list_objects_v2(Bucket="logs").get("Contents"), 60)[0]["Key"]
+    check(b" logged " in get(third, log, "logs"), "the log is unreadable")
+    check(third.s3.head_object(Bucket="logs", Key=log).get("SSEKMSKeyId") == "payroll", "the log ignores the bucket default")
+    cli_signed(first, "bucket", "logging", "logged", "--disable")
+
+    cli(first, "placement", "create", "private", second.region, "--partitions", 4)
+    location = {"LocationConstraint": "private"}
+    first.s3.create_bucket(Bucket="placed", CreateBucketConfiguration=location, ObjectLockEnabledForBucket=True)
+    body, versions = os.urandom(3 * FRAME), []
+    for mode in "kms", "customer":
+        version = {"Bucket": "placed", "Key": mode}
+        version["VersionId"] = first.s3.put_object(**version, Body=body, **MODES[mode])["VersionId"]
+        third.s3.put_object_legal_hold(**version, LegalHold={"Status": "ON"})
+        rejected("AccessDenied", second.s3.delete_object, **version)
+        versions.append(version)
+    output = cli(third, "kms", "destroy", "payroll", "--yes", fails=True)
+    check("placed has Object Lock" in output, output)
+    for version in versions:
+        check(get(third, version["Key"], "placed", **read_options(version["Key"])) == body, f"{version} differs")
+        third.s3.put_object_legal_hold(**version, LegalHold={"Status": "OFF"})
+        third.s3.delete_object(**version)
+    third.s3.delete_bucket(Bucket="placed")
 
 
 def check_console(sandbox, node):
@@ -304,6 +347,7 @@ def sse(sandbox):
     check_policy(first)
     check_tools(sandbox, cluster)
     at = check_keys(sandbox, cluster)
+    check_with_other_features(cluster)
     check_console(sandbox, first)
     expected = {mode: get(first, f"{mode}/parts", **read_options(mode)) for mode in ("kms", "customer")}
     cluster.kill_all()

@@ -449,7 +449,7 @@ impl Call {
         let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
         let pairs = pairs.map(|(name, value)| (guard::form_decode(name).into_owned(), value.to_owned()));
         pairs
-            .filter(|(name, _)| !name.to_ascii_lowercase().starts_with("x-amz-"))
+            .filter(|(name, _)| !name.to_ascii_lowercase().contains("x-amz-"))
             .collect()
     }
 }

@@ -11,21 +11,23 @@ use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{GetBucketEncryptionOutput, ServerSideEncryptionByDefault, ServerSideEncryptionConfiguration};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
+use crate::admission::Admission;
 use crate::api::s3::call::{Call, OpenBucket};
 use crate::api::s3::documents::Document;
 use crate::api::s3::errors::{
     custom_error, error, invalid_argument, invalid_request, malformed_xml, not_implemented,
 };
 use crate::api::s3::headers::add_header;
+use crate::api::s3::state::S3Api;
 use crate::api::s3::xml::{from_xml, to_xml};
 use crate::api::server::Encrypted;
 use crate::auth::envelope::Secret;
 use crate::auth::random;
 use crate::coordinator::kms_keys::KmsError;
 use crate::model::access::Principal;
-use crate::model::bucket;
+use crate::model::bucket::{self, Bucket};
 use crate::model::errors::RegionError;
-use crate::model::ids::KmsKeyName;
+use crate::model::ids::{KmsKeyName, Namespace};
 use crate::model::object::ObjectVersion;
 use crate::model::policy::ConditionKey;
 use crate::model::results::UploadPartView;
@@ -128,7 +130,7 @@ impl CustomerKey {
 }
 
 /// Validates an algorithm and a key ID. Returns the name of the KMS key, or `None` for SSE-S3.
-fn managed_mode(call: &Call, algorithm: &str, key_id: Option<&str>) -> Result<Option<KmsKeyName>, S3Error> {
+fn managed_mode(api: &S3Api, algorithm: &str, key_id: Option<&str>) -> Result<Option<KmsKeyName>, S3Error> {
     let name = match (algorithm, key_id.filter(|id| !id.is_empty())) {
         (AES256, None) => None,
         (KMS, id) => Some(id.map_or(DEFAULT_KEY, key_name).parse().map_err(|error| {
@@ -151,7 +153,7 @@ fn managed_mode(call: &Call, algorithm: &str, key_id: Option<&str>) -> Result<Op
             ));
         }
     };
-    match call.api.settings.encrypts_at_rest {
+    match api.security.encrypts_at_rest {
         true => Ok(name),
         false => Err(not_implemented(
             "SSE-S3 and SSE-KMS require encryption at rest: add an [encryption] table to regions.toml \
@@ -248,20 +250,51 @@ impl Protection {
                 let Some(document) = bucket.settings.documents.get(bucket::ENCRYPTION) else {
                     return Ok(Self::default());
                 };
-                default_mode(call, &from_xml(document)?)?
+                default_mode(&call.api, &from_xml(document)?)?
             }
-            (None, (algorithm, key_id)) => managed_mode(call, algorithm.unwrap_or_default(), key_id)?,
+            (None, (algorithm, key_id)) => managed_mode(&call.api, algorithm.unwrap_or_default(), key_id)?,
         };
+        if name.is_some() {
+            check_kms_access(call)?;
+        }
+        let creating = Self::managed(&call.api, &bucket.name, name, &call.authorized().admission);
+        creating.await.map_err(|cause| kms_error(call, cause))
+    }
+
+    /// Like [`Self::create`] for an object that the server writes, such as an access log.
+    pub(super) async fn from_bucket_default(
+        api: &S3Api,
+        (bucket, settings): (&Namespace, &Bucket),
+        admission: &Admission,
+    ) -> Result<Self, RegionError> {
+        let Some(document) = settings.documents.get(bucket::ENCRYPTION) else {
+            return Ok(Self::default());
+        };
+        let unusable = |reason: &str| {
+            RegionError::unavailable(format!(
+                "cannot apply the default encryption of {bucket}: {reason}"
+            ))
+        };
+        let name = from_xml(document).and_then(|configuration| default_mode(api, &configuration));
+        let name = name.map_err(|error| unusable(error.message().unwrap_or_default()))?;
+        let created = Self::managed(api, bucket, name, admission).await;
+        created.map_err(|cause| unusable(&cause.to_string()))
+    }
+
+    /// Selects SSE-KMS with the key `name`, or SSE-S3 if there is no name.
+    async fn managed(
+        api: &S3Api,
+        bucket: &Namespace,
+        name: Option<KmsKeyName>,
+        admission: &Admission,
+    ) -> Result<Self, KmsError> {
         let Some(name) = name else {
             return Ok(Self {
                 encryption: Encryption::AtRest,
                 ..Self::default()
             });
         };
-        check_kms_access(call)?;
-        let (tenant, admission) = (bucket.name.tenant(), &call.authorized().admission);
-        let found = Box::pin(call.api.kms_keys.for_writing(tenant, name, admission)).await;
-        let (id, secret) = found.map_err(|cause| kms_error(call, cause))?;
+        let (id, secret) = Box::pin(api.kms_keys.for_writing(bucket.tenant(), name, admission)).await?;
         let envelope = Envelope {
             kms_key: Some((name, id)),
             ..Envelope::default()
@@ -451,7 +484,7 @@ pub(super) async fn unlock_for_read(
 
 /// Like [`managed_mode`] for the default encryption of a bucket.
 fn default_mode(
-    call: &Call,
+    api: &S3Api,
     configuration: &ServerSideEncryptionConfiguration,
 ) -> Result<Option<KmsKeyName>, S3Error> {
     let default: Option<&ServerSideEncryptionByDefault> = match &configuration.rules[..] {
@@ -462,7 +495,7 @@ fn default_mode(
         malformed_xml("the configuration must have one rule with ApplyServerSideEncryptionByDefault")
     })?;
     managed_mode(
-        call,
+        api,
         default.sse_algorithm.as_str(),
         default.kms_master_key_id.as_deref(),
     )
@@ -479,7 +512,7 @@ pub(super) async fn set_bucket_default<T: Default>(
     call: &Call,
     configuration: &ServerSideEncryptionConfiguration,
 ) -> S3Result<S3Response<T>> {
-    default_mode(call, configuration)?;
+    default_mode(&call.api, configuration)?;
     call.set_document(Document::Encryption, Some(to_xml(configuration)?))
         .await?;
     Ok(S3Response::new(T::default()))

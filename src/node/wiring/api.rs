@@ -52,7 +52,6 @@ pub(crate) fn build(
         dns: config.dns.clone(),
         s3_global_names: config.objects.global_names,
         s3_acls: config.objects.acls,
-        encrypts_at_rest: config.encryption.is_some(),
         sinks: config.sinks.clone(),
     });
     let residency = Residency {
@@ -67,6 +66,7 @@ pub(crate) fn build(
     let engines = Arc::new(EngineRouter::new(residency.clone(), Arc::clone(&node.counters)));
     let security = Arc::new(Security {
         residency,
+        encrypts_at_rest: config.encryption.is_some(),
         access: Arc::clone(&node.access),
         authorizer: Arc::clone(&node.authorizer),
         rate_limiter: Arc::new(rate_limiter(node.global())),
@@ -110,6 +110,7 @@ pub(crate) fn build(
         missing_objects: MissingObjects(objects.clone()),
         objects: objects.clone(),
         security: Arc::clone(&security),
+        placements: Arc::clone(&coordinator.placements),
         placement_admin: Arc::clone(&coordinator.placement_admin),
         region_admin: Arc::clone(&coordinator.region_admin),
         erasures,

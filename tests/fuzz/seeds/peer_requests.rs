@@ -15,6 +15,7 @@ use atoll::model::health::RegionState;
 use atoll::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope, WriteResult};
 use atoll::model::ids::{Key, Namespace, PartitionId, SubKey};
 use atoll::model::lineage::Lineage;
+use atoll::model::lock::LockChange;
 use atoll::model::namespace::{NamespaceChange, NamespaceConfiguration};
 use atoll::model::object::{ChunkId, null_version, upload_part};
 use atoll::model::paxos::{Ballot, Proposal};
@@ -130,6 +131,13 @@ fn writes() -> Vec<WriteRequest> {
                 timestamp: samples::version(),
                 is_current: true,
                 keeps_versions: true,
+            },
+            Precondition::None,
+        ),
+        write(
+            Operation::LockObject {
+                id: null_version(),
+                change: LockChange::LegalHold(true),
             },
             Precondition::None,
         ),

@@ -9,6 +9,7 @@ use atoll::model::entry::{Entry, ResyncStep};
 use atoll::model::hlc::WallTime;
 use atoll::model::idempotency::{Fingerprint, IdempotencyKey, IdempotencyRecord, IdempotencyScope};
 use atoll::model::ids::{Incarnation, PartitionId};
+use atoll::model::lock::LockRejection;
 use atoll::model::raft::{RaftIndex, RaftNodeId, Term};
 use atoll::model::record::RecordType;
 use atoll::model::region_list::{NodeAddress, RegionList};
@@ -149,6 +150,7 @@ fn stored() -> Vec<Seed> {
         rejection(1, WriteRejection::PreconditionFailed { current }),
         rejection(2, WriteRejection::TooManySiblings { count: 64 }),
         rejection(0, WriteRejection::Pinned("eu".parse().unwrap())),
+        rejection(0, WriteRejection::Locked(LockRejection::Compliance)),
     ];
     let outcomes = outcomes.map(|outcome| IdempotencyRecord {
         fingerprint: Fingerprint::from_parts(&[b"PUT"]),

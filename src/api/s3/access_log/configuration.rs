@@ -135,8 +135,8 @@ fn key_format(format: TargetObjectKeyFormat) -> S3Result<KeyFormat> {
         _ if format.simple_prefix.is_some() => {
             Err(malformed_xml("specify either SimplePrefix or PartitionedPrefix"))
         }
-        None | Some("DeliveryTime") => Ok(KeyFormat::DeliveryTime),
-        Some("EventTime") => Ok(KeyFormat::EventTime),
+        Some("DeliveryTime") => Ok(KeyFormat::DeliveryTime),
+        None | Some("EventTime") => Ok(KeyFormat::EventTime),
         Some(_) => Err(malformed_xml(
             "PartitionDateSource must be EventTime or DeliveryTime",
         )),

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::api::s3::access_log::buffer::{Batch, Stream};
 use crate::api::s3::checksums::{Algorithm, BodyHasher};
+use crate::api::s3::encryption::Protection;
 use crate::api::s3::state::S3Api;
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, Versioning};
@@ -136,7 +137,7 @@ fn object_key(stream: &Stream, now: WallTime, unique: u64) -> String {
     format!("{}{directory}{time}-{unique:016X}", stream.target.prefix)
 }
 
-/// Writes an object subject to the bucket's quota, versioning and notification rules.
+/// Writes an object subject to the bucket's quota, versioning, encryption and notification rules.
 async fn put(
     api: &S3Api,
     (bucket, settings): (&Namespace, &Bucket),
@@ -155,25 +156,27 @@ async fn put(
     let (size, mut sums) = (body.len() as u64, BodyHasher::new([Algorithm::Crc64Nvme]));
     let body = stream::iter([Ok::<_, Infallible>(body)]);
     let on_data = |bytes: &[u8]| sums.update(bytes);
+    let protection = Protection::from_bucket_default(api, (bucket, settings), &admission).await?;
     let stored = api
         .objects
-        .store(&to, Some(size), body, on_data, &admission)
+        .store_sealed(&to, Some(size), body, protection.sealer(0), on_data, &admission)
         .await;
     let stored = stored.map_err(|failure| match failure {
         StoreFailure::Region(error) => error,
         _ => RegionError::unexpected(),
     })?;
     let mut digests = sums.finish();
-    let version = Arc::new(ObjectVersion {
+    let mut version = ObjectVersion {
         size,
         etag: digests.etag(),
         headers: vec![("content-type".to_owned(), "text/plain".to_owned())],
         checksums: digests.take_stored(Algorithm::Crc64Nvme),
         bytes: stored.bytes.clone(),
         ..ObjectVersion::default()
-    });
+    };
+    protection.seal_object(&mut version, &stored);
     let operation = Operation::PutObject {
-        version,
+        version: Arc::new(version),
         keeps_versions,
     };
     let write = WriteRequest {

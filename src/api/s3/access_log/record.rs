@@ -197,9 +197,11 @@ fn redact(target: &str) -> String {
     let pairs = query.split('&').map(|pair| {
         let name = pair.split('=').next().unwrap_or_default();
         let decoded = guard::form_decode(name).to_ascii_lowercase();
+        // A URL that was copied from HTML has `amp;` before each name.
+        let decoded = decoded.rsplit(';').next().unwrap_or_default();
         let is_secret = match decoded.strip_prefix("x-amz-") {
             Some(rest) => !PUBLIC_PARAMETERS.contains(&rest),
-            None => matches!(decoded.as_str(), "signature" | "webidentitytoken"),
+            None => matches!(decoded, "signature" | "webidentitytoken"),
         };
         match is_secret {
             true => format!("{name}=XXXX"),
@@ -404,6 +406,10 @@ mod tests {
         let expected =
             "/b/k?X-Amz-Date=1&X-Amz-Signature=XXXX&%58-amz-security-token=XXXX&Signature=XXXX&acl";
         assert_eq!(redact(target), expected);
+        assert_eq!(
+            redact("/?a&amp;X-Amz-Signature=s"),
+            "/?a&amp;X-Amz-Signature=XXXX"
+        );
     }
 
     #[test]

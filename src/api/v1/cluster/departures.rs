@@ -182,6 +182,9 @@ async fn cancel(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 async fn evict(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let (region, successor) = (path::region(http.params[0])?, successor(http)?);
     let (is_forced, deadline) = (http.query.flag("force")?, regions::deadline(api, http)?);
+    if is_forced {
+        Box::pin(api.placements.check_eviction(region)).await?;
+    }
     if !http.query.flag("dry_run")? {
         api.departures
             .evict(region, successor, is_forced, deadline)

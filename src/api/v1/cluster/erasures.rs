@@ -12,6 +12,7 @@ use crate::catalog::scope::EngineScope;
 use crate::erasure::ErasureView;
 use crate::model::access::Grant;
 use crate::model::erasure::{ErasureId, ErasureIdError, Keys, Scope};
+use crate::model::errors::RegionError;
 use crate::model::ids::Key;
 use crate::model::limits;
 use crate::ports::clock::format_wall_time;
@@ -122,7 +123,15 @@ fn parse_id(text: &str) -> Result<ErasureId, Problem> {
 }
 
 pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let view = api.erasures.request(scope(http)?).await?;
+    let scope = scope(http)?;
+    if let Some(tenant) = scope.namespace.as_tenant() {
+        // An unreachable placement does not block the erasure, because it repeats this check.
+        let checked = Box::pin(api.placements.check_no_object_lock(Some(tenant))).await;
+        if let Err(locked @ RegionError::Conflict(_)) = checked {
+            return Err(locked.into());
+        }
+    }
+    let view = api.erasures.request(scope).await?;
     let erasure = Erasure::from_view(view, &http.caller.grant, &api.scope).ok_or_else(Problem::internal)?;
     Ok(responses::json_with_status(StatusCode::ACCEPTED, &erasure))
 }

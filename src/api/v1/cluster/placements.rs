@@ -198,6 +198,9 @@ async fn add_region(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 async fn remove_region(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let (name, region) = (path::name(http.params[0])?, path::region(http.params[1])?);
     let (is_forced, deadline) = (http.query.flag("force")?, deadline(api, http)?);
+    if is_forced {
+        Box::pin(api.placements.check_forced_removal(name)).await?;
+    }
     api.placement_admin
         .remove_region(name, region, is_forced, deadline)
         .await?;

@@ -376,7 +376,7 @@ async fn delete(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
         && let Action::Configure(_, idempotency) = &request.action
         && !api.settings_store.is_retry(idempotency.as_ref()).await?
     {
-        api.executor.namespaces.check_no_object_lock(&request.namespace)?;
+        Box::pin(api.executor.placements.check_no_object_lock(Some(tenant))).await?;
         api.access_keys.revoke_tenant(tenant).await?;
         api.executor.placements.drop_tenant(&request).await?;
     }

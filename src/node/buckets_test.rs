@@ -136,7 +136,7 @@ async fn delete_bucket_fails_if_region_is_unreachable() {
     let deleted = send(us, "DELETE /photos", &[], "").await;
     assert_s3_error(&deleted, 503, "ServiceUnavailable");
     let message = texts(&deleted, "Message")[0];
-    assert!(message.contains("za, which may have objects"), "{message}");
+    assert!(message.contains("za, which may have changes"), "{message}");
     send(us, "GET /photos", &[], "").await.expect(200);
     cluster.stop().await;
 }

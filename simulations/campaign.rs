@@ -14,6 +14,7 @@ use crate::evidence::Violation;
 use crate::locks;
 use crate::lost_quorum;
 use crate::mix::Mix;
+use crate::packs;
 use crate::regions;
 use crate::rollback;
 use crate::run::{Report, run};
@@ -161,6 +162,8 @@ pub enum Campaign {
     Tickets,
     /// Object Lock under deletes, takeovers and wrong clocks.
     Locks,
+    /// Erasure coding, repair and tiering under crashes and lost shards.
+    Packs,
 }
 
 impl Campaign {
@@ -175,6 +178,7 @@ impl Campaign {
             Self::LostQuorums => lost_quorum::mix(seed),
             Self::Regions => regions::mix(seed),
             Self::Locks => locks::mix(seed),
+            Self::Packs => packs::mix(seed),
             Self::Tickets => tickets::mix(seed),
             Self::Departures => departures::mix(seed),
         }
@@ -190,6 +194,7 @@ impl Campaign {
             Self::LostQuorums => (&lost_quorum::REQUIRED, lost_quorum::SEEDS_THAT_REACH_ALL),
             Self::Regions => (&regions::REQUIRED, regions::SEEDS_THAT_REACH_ALL),
             Self::Locks => (&locks::REQUIRED, locks::SEEDS_THAT_REACH_ALL),
+            Self::Packs => (&packs::REQUIRED, packs::SEEDS_THAT_REACH_ALL),
             Self::Tickets => (&tickets::REQUIRED, tickets::SEEDS_THAT_REACH_ALL),
             Self::Departures => (&departures::REQUIRED, departures::SEEDS_THAT_REACH_ALL),
         }
@@ -395,6 +400,7 @@ pub fn show_failure(report: &Report) {
         _ if report.is_quorum_lost => " --lost-quorums".to_owned(),
         _ if report.is_region_campaign => " --regions".to_owned(),
         _ if report.has_locks => " --locks".to_owned(),
+        _ if report.has_packs => " --packs".to_owned(),
         _ if report.is_sale => " --tickets".to_owned(),
         _ if report.is_departure => " --departures".to_owned(),
         _ if report.is_rollback => " --rollbacks".to_owned(),

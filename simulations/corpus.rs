@@ -12,6 +12,7 @@ use crate::departures;
 use crate::locks;
 use crate::lost_quorum;
 use crate::mix::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, Mix};
+use crate::packs;
 use crate::regions;
 use crate::rollback;
 use crate::run::run;
@@ -129,6 +130,7 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
         }
         Mutation::ResumeWithoutRewind | Mutation::FeedIgnoresConflicts => mix.has_feeds = true,
         Mutation::DecideLocksLocally | Mutation::EndLockByLocalClock => mix = locks::mix(seed),
+        Mutation::DeletePackWithoutSurvey | Mutation::SweepShardsInFlight => mix = packs::mix(seed),
         Mutation::SpendForeignRights => mix = tickets::mix(seed),
         // Every fourth seed has a rollback.
         Mutation::InheritLostRights => mix = tickets::mix(4 * seed),

@@ -35,6 +35,7 @@ mod mix;
 mod nodes;
 mod objects;
 mod operator;
+mod packs;
 mod regions;
 mod rollback;
 mod run;
@@ -95,6 +96,9 @@ struct Arguments {
     /// Lock and delete object versions.
     #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "mutations", "scenarios", "scenario", "bug"])]
     locks: bool,
+    /// Erasure-code, repair and tier object data.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "mutations", "scenarios", "scenario", "bug"])]
+    packs: bool,
     /// Print the traffic and lag of mesh and hub topologies with up to 30 regions.
     #[arg(long, exclusive = true)]
     topologies: bool,
@@ -142,6 +146,7 @@ fn main() -> ExitCode {
         false if arguments.splits => Campaign::Splits,
         false if arguments.regions => Campaign::Regions,
         false if arguments.locks => Campaign::Locks,
+        false if arguments.packs => Campaign::Packs,
         false if arguments.tickets => Campaign::Tickets,
         false if arguments.departures => Campaign::Departures,
         false => Campaign::Faults { nodes },

@@ -165,6 +165,8 @@ pub struct Mix {
     pub sale: Option<Sale>,
     /// Replaces the usual workload and checkers with those of [`crate::locks`].
     pub has_locks: bool,
+    /// Replaces the usual workload and checkers with those of [`crate::packs`].
+    pub has_packs: bool,
     /// Whether [`crate::splits`] generated the run.
     pub is_split_campaign: bool,
     /// Duration of the phase in which clients run and faults are injected.
@@ -226,6 +228,7 @@ impl Mix {
             departure: None,
             sale: None,
             has_locks: false,
+            has_packs: false,
             is_split_campaign: false,
             duration: Duration::from_secs(dice.between(8, 25)),
             settle_time: SETTLE_TIME,
@@ -326,6 +329,9 @@ impl Mix {
             self.scrub_interval.as_millis(),
             Dice::new(self.seed, "purge interval").pick(&[200, 1000, 3000])
         );
+        if self.has_packs {
+            text.push_str(crate::packs::STORAGE_OPTIONS);
+        }
         for (number, nodes) in nodes.iter().enumerate() {
             let name = match self.hubs == 0 && self.regions <= REGION_NAMES.len() as u64 {
                 true => REGION_NAMES[number].to_owned(),

@@ -14,6 +14,7 @@ use crate::campaign::{fault_mix, on_all_cores, replay_seed, run_and_trace_failur
 use crate::hubs;
 use crate::locks;
 use crate::mix::{ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, Mix};
+use crate::packs;
 use crate::splits::Case;
 use crate::splits::faults::AimedFault::{LeaderAhead, LeaderBehind, Offline};
 use crate::splits::faults::LeaderFault::{Crash, Isolate};
@@ -32,7 +33,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 46] = [
+const SCENARIOS: [Scenario; 47] = [
     Scenario {
         name: "day-long-partition",
         description: "a region is partitioned for 24 hours under load: queues and memory stay bounded, \
@@ -305,6 +306,12 @@ const SCENARIOS: [Scenario; 46] = [
         description: "locked versions survive deletes, partitions, forced takeovers and a wrong clock",
         mix: || locks::mix(1),
         must_reach: &locks::REQUIRED,
+    },
+    Scenario {
+        name: "erasure-coding",
+        description: "objects survive crashes and lost shards while they are encoded and tiered",
+        mix: || packs::mix(1),
+        must_reach: &[packs::ENCODED, packs::ARCHIVED, packs::DELETED],
     },
     Scenario {
         name: "ticket-sale",

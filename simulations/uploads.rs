@@ -38,6 +38,10 @@ const OBJECTS: usize = 3;
 const SHARED_CONTENTS: u64 = 8;
 const SHARED_PERCENT: u64 = 60;
 const DELETES_PERCENT: u64 = 25;
+const COPIES_PERCENT: u64 = 30;
+/// Percentage of writes after which a client with storage classes leaves an object alone, so that its
+/// chunks settle into packs.
+const SETTLING_PERCENT: u64 = 8;
 /// Time limit for a region to fetch an object's data during the final check.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time by which writes may delay garbage collection.
@@ -46,6 +50,8 @@ const REMOVAL_TIME: Duration = Duration::from_secs(10);
 /// A quota with room for the objects of all clients. Their garbage exceeds its chunk budget within
 /// seconds, so sweeps run while faults are injected.
 const QUOTA: &str = r#"{"quota_bytes": 150000}"#;
+/// A quota that is never reached. Packs of its chunks are deleted without the grace period.
+const LARGE_QUOTA: &str = r#"{"quota_bytes": 100000000}"#;
 const QUOTA_PERCENT: u64 = 50;
 
 /// The expected state of an object.
@@ -99,6 +105,8 @@ struct Uploader {
     /// Whether each region has a single node, which must then have the data of every upload it
     /// accepted.
     is_single_node: bool,
+    /// Whether objects get storage classes, and are copied onto themselves to change them.
+    has_classes: bool,
     /// Number of IDs allocated for objects and contents.
     ids_allocated: u64,
 }
@@ -114,7 +122,7 @@ impl Uploader {
                 false => self.new_object(),
             };
             self.write(&mut object).await;
-            if object.is_uncertain {
+            if object.is_uncertain || (self.has_classes && self.dice.percent(SETTLING_PERCENT)) {
                 uploads.0.lock().push(object);
                 continue;
             }
@@ -146,17 +154,32 @@ impl Uploader {
     }
 
     async fn write(&mut self, object: &mut ExpectedObject) {
-        let number = if self.dice.percent(DELETES_PERCENT) {
+        let is_copy = self.has_classes && object.content.is_some() && self.dice.percent(COPIES_PERCENT);
+        let number = if is_copy {
+            object.content
+        } else if self.dice.percent(DELETES_PERCENT) {
             None
         } else if self.dice.percent(SHARED_PERCENT) {
             Some(self.dice.below(SHARED_CONTENTS))
         } else {
             Some(self.next_id())
         };
-        let request = match number {
-            Some(number) => request(Method::PUT, &object.path, content(number)),
+        let mut request = match number {
+            Some(number) if !is_copy => request(Method::PUT, &object.path, content(number)),
+            Some(_) => request(Method::PUT, &object.path, Bytes::new()),
             None => request(Method::DELETE, &object.path, Bytes::new()),
         };
+        if self.has_classes {
+            let class = *self
+                .dice
+                .pick(&["STANDARD", "STANDARD", "STANDARD_IA", "GLACIER_IR"]);
+            let source = Some(("x-amz-copy-source", object.path.as_str())).filter(|_| is_copy);
+            for (name, value) in source.into_iter().chain([("x-amz-storage-class", class)]) {
+                request
+                    .headers_mut()
+                    .insert(name, value.parse().expect("the value is ASCII"));
+            }
+        }
         match self.call(object.region, request).await {
             CallResult::Responded(response) if response.status().is_success() => object.content = number,
             // The quota is used up.
@@ -205,11 +228,13 @@ impl Uploads {
         let bucket = format!("/{BUCKET}");
         configure_in(world, regions[0], || request(Method::PUT, &bucket, Bytes::new()));
         // Runs with a short grace period check the regular collector instead.
-        if mix.garbage_grace.is_none() && Dice::new(mix.seed, "upload quota").percent(QUOTA_PERCENT) {
+        if (mix.garbage_grace.is_none() || mix.has_packs)
+            && Dice::new(mix.seed, "upload quota").percent(QUOTA_PERCENT)
+        {
             let path = format!("/v1/data/{BUCKET}");
             let set_quota = || {
                 Request::put(&path)
-                    .body(Body::from(QUOTA))
+                    .body(Body::from(if mix.has_packs { LARGE_QUOTA } else { QUOTA }))
                     .expect("the path is valid")
             };
             configure_in(world, regions[0], set_quota);
@@ -229,6 +254,7 @@ impl Uploads {
                 dice: Dice::new(mix.seed, &format!("uploader {number}")),
                 recorder: world.recorder().clone(),
                 is_single_node: mix.nodes == 1,
+                has_classes: mix.has_packs,
                 ids_allocated: 0,
             };
             world.spawn_client(uploader.run(until, uploads.clone()));
@@ -236,17 +262,45 @@ impl Uploads {
         uploads
     }
 
-    /// Reads every object in every region and checks for leftover chunks.
-    pub fn check(&self, mix: &Mix, world: &mut World) {
-        let objects = self.0.lock().clone();
-        if objects.is_empty() {
-            return;
-        }
-        let (regions, tick) = (world.regions(), mix.tick);
+    pub fn count(&self) -> usize {
+        self.0.lock().len()
+    }
+
+    /// Verifies every object in every region and returns the referenced chunks.
+    pub fn verify(&self, mix: &Mix, world: &mut World) -> Result<BTreeSet<ChunkId>, String> {
+        let (objects, regions, tick) = (self.0.lock().clone(), world.regions(), mix.tick);
         let read = run_client_task(world, RESPONSE_TIMEOUT * 4, move |gateway| async move {
             read_all(&gateway, &regions, &objects, tick).await
         });
-        match read.unwrap_or_else(|| Err("the final object reads timed out".to_owned())) {
+        read.unwrap_or_else(|| Err("the final object reads timed out".to_owned()))
+    }
+
+    /// Deletes every object, and retries until each delete is acknowledged.
+    pub fn delete_all(&self, mix: &Mix, world: &mut World) {
+        let (objects, tick) = (self.0.lock().clone(), mix.tick);
+        run_client_task(world, RESPONSE_TIMEOUT * 4, move |gateway| async move {
+            for object in objects {
+                let delete = || {
+                    gateway.call(
+                        object.region,
+                        request(Method::DELETE, &object.path, Bytes::new()),
+                        tick,
+                        TIMEOUT,
+                    )
+                };
+                while !matches!(delete().await, CallResult::Responded(response) if response.status().is_success())
+                {
+                }
+            }
+        });
+    }
+
+    /// Reads every object in every region and checks for leftover chunks.
+    pub fn check(&self, mix: &Mix, world: &mut World) {
+        if self.count() == 0 {
+            return;
+        }
+        match self.verify(mix, world) {
             Ok(referenced) => {
                 world.recorder().reached("uploaded objects read in all regions");
                 if let Some(grace) = mix.garbage_grace {
@@ -258,7 +312,6 @@ impl Uploads {
     }
 }
 
-/// Verifies every object in every region and returns the referenced chunks.
 async fn read_all(
     gateway: &Gateway,
     regions: &[RegionId],

@@ -13,7 +13,7 @@
 //! erasure feeds
 //! objects
 //! coordinator
-//! maintenance
+//! maintenance packs
 //! replication region
 //! partition peers
 //! raft health catalog
@@ -30,6 +30,8 @@
 //! formats. [`config`] parses `regions.toml` once into validated types. These three compile on
 //! their own (`cargo check --no-default-features --lib`). Everything else requires the `node`
 //! feature. `Cargo.toml` describes the features that add development tools and test support.
+// Proving that a request's future is `Send` descends through every component that it references.
+#![recursion_limit = "256"]
 #![cfg_attr(
     test,
     allow(clippy::too_many_lines, reason = "a test reads best as one scenario")
@@ -74,6 +76,8 @@ pub mod merge;
 pub mod node;
 #[cfg(feature = "node")]
 pub mod objects;
+#[cfg(feature = "node")]
+pub mod packs;
 #[cfg(feature = "node")]
 pub mod partition;
 #[cfg(feature = "node")]

@@ -244,6 +244,38 @@ groups:
           summary: "{{ $labels.node }} has been missing object chunks for {{ $value | humanizeDuration }}, and no reachable node has them"
           runbook_url: docs/operations/alerts.md#atollchunksmissing
 
+      - alert: AtollStripesDegraded
+        expr: sum by (region) (atoll_stripes_degraded) > 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} stripes in {{ $labels.region }} have a missing, corrupt or unreachable shard"
+          runbook_url: docs/operations/alerts.md#atollstripesdegraded
+
+      - alert: AtollPacksLost
+        expr: sum by (region) (atoll_packs_lost) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $value }} packs in {{ $labels.region }} are unreadable and have not been recovered from another region"
+          runbook_url: docs/operations/alerts.md#atollpackslost
+
+      - alert: AtollObjectDiskFailed
+        expr: atoll_object_disk_failed > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The disk {{ $labels.disk }} of {{ $labels.node }} has failed or rejects writes"
+          runbook_url: docs/operations/alerts.md#atollobjectdiskfailed
+
+      - alert: AtollColdStoreFailing
+        expr: max by (region) (atoll_cold_store_failing) > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Requests from {{ $labels.region }} to its cold store are failing"
+          runbook_url: docs/operations/alerts.md#atollcoldstorefailing
+
       - alert: AtollRequestsRejected
         # Excludes `stopping` and `expelled`, which result from operator actions.
         expr: sum by (region, node, reason) (rate(atoll_admission_rejections_total{reason=~"requests|bytes"}[1m])) > 1

@@ -450,3 +450,52 @@ tests:
             exp_annotations:
               summary: Placement asia is not running on ap-1
               runbook_url: docs/operations/alerts.md#atollplacementdown
+
+  - name: object storage
+    interval: 1m
+    input_series:
+      - series: atoll_stripes_degraded{region="us-east", node="us-east-1"}
+        values: "7x40"
+      - series: atoll_stripes_degraded{region="eu-west", node="eu-west-1"}
+        values: "0x40"
+      - series: atoll_packs_lost{region="us-east", node="us-east-1"}
+        values: "2x40"
+      - series: atoll_packs_lost{region="eu-west", node="eu-west-1"}
+        values: "0x40"
+      - series: atoll_object_disk_failed{region="us-east", node="us-east-1", disk="/mnt/a"}
+        values: "1x40"
+      - series: atoll_object_disk_failed{region="eu-west", node="eu-west-1", disk="/mnt/a"}
+        values: "0x40"
+      - series: atoll_cold_store_failing{region="us-east", node="us-east-1"}
+        values: "1x40"
+      - series: atoll_cold_store_failing{region="eu-west", node="eu-west-1"}
+        values: "0x40"
+    alert_rule_test:
+      - eval_time: 31m
+        alertname: AtollStripesDegraded
+        exp_alerts:
+          - exp_labels: {severity: ticket, region: us-east}
+            exp_annotations:
+              summary: 7 stripes in us-east have a missing, corrupt or unreachable shard
+              runbook_url: docs/operations/alerts.md#atollstripesdegraded
+      - eval_time: 31m
+        alertname: AtollPacksLost
+        exp_alerts:
+          - exp_labels: {severity: page, region: us-east}
+            exp_annotations:
+              summary: 2 packs in us-east are unreadable and have not been recovered from another region
+              runbook_url: docs/operations/alerts.md#atollpackslost
+      - eval_time: 31m
+        alertname: AtollObjectDiskFailed
+        exp_alerts:
+          - exp_labels: {severity: ticket, region: us-east, node: us-east-1, disk: /mnt/a}
+            exp_annotations:
+              summary: The disk /mnt/a of us-east-1 has failed or rejects writes
+              runbook_url: docs/operations/alerts.md#atollobjectdiskfailed
+      - eval_time: 31m
+        alertname: AtollColdStoreFailing
+        exp_alerts:
+          - exp_labels: {severity: ticket, region: us-east}
+            exp_annotations:
+              summary: Requests from us-east to its cold store are failing
+              runbook_url: docs/operations/alerts.md#atollcoldstorefailing

@@ -230,6 +230,7 @@ impl<'a> Expected<'a> {
             return None;
         };
         Some(ObjectSummary {
+            storage: atoll::model::storage_class::ObjectStorage::default(),
             id: part.clone(),
             version: observed.version,
             is_delete_marker: version.is_delete_marker,

@@ -18,10 +18,11 @@ use atoll::model::consensus::REGION_GROUP;
 use atoll::node::{Assembly, Fence, NodeHooks, NodePorts, ReloadableServer};
 use atoll::ports::blocking::BlockingWork;
 use atoll::ports::clock::Clock as _;
+use atoll::ports::cold::ColdTier;
 use atoll::ports::entropy::Entropy;
 use atoll::ports::link::Credentials;
 use atoll::ports::store::Committer;
-use atoll::storage::{ExpectedIdentity, Identity, bump_incarnation, check_or_create};
+use atoll::storage::{ExpectedIdentity, Identity, MemoryShards, bump_incarnation, check_or_create};
 use atoll::supervision::Supervisor;
 use atoll::telemetry::tracer::TraceOptions;
 use axum::body::Body;
@@ -274,6 +275,8 @@ impl Boot {
             store: Arc::<SimDisk>::clone(&self.machine.disk),
             committer: Arc::<Fence>::clone(&fence),
             chunks: Arc::new(SimChunks::open(&self.machine, Arc::new(self.clock()))),
+            shards: Arc::<MemoryShards>::clone(&self.machine.disk.shards),
+            cold: self.machine.cold.clone().map(|store| ColdTier::new(store)),
             network: Arc::new(self.machine.fabric.open(self.machine.site)),
             blocking: BlockingWork::Inline,
             raft_entries_kept: self.machine.raft_entries_retained,

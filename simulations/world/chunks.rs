@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use atoll::model::chunk::{Chunk, ChunkOwner};
 use atoll::model::object::ChunkId;
-use atoll::ports::chunks::{ChunkError, ChunkPage, ChunkPin, ChunkStore, ChunkUsage, IsUsed};
+use atoll::ports::chunks::{ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkStore, ChunkUsage, IsUsed};
 use atoll::ports::clock::Clock;
 use atoll::storage::MemoryChunks;
 use bytes::Bytes;
@@ -82,6 +82,10 @@ impl ChunkStore for SimChunks {
 
     async fn shred(&self) -> Result<(), ChunkError> {
         self.memory.shred().await
+    }
+
+    async fn describe(&self, ids: &[ChunkId]) -> Result<Vec<Option<ChunkInfo>>, ChunkError> {
+        self.memory.describe(ids).await
     }
 
     async fn verify_some(&self, after: Option<ChunkId>, bytes_max: u64) -> Result<ChunkPage, ChunkError> {

@@ -14,7 +14,7 @@ use atoll::model::record::RecordType;
 use atoll::ports::store::{
     Committer, Completion, Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet,
 };
-use atoll::storage::{ChunkMemory, CommitQueue, FailedWrite, MemoryStore};
+use atoll::storage::{ChunkMemory, CommitQueue, FailedWrite, MemoryShards, MemoryStore};
 use atoll::wire::keys::digest::{DigestKey, decode_sum, encode_sum};
 use atoll::wire::keys::row::RowKey;
 use bytes::Bytes;
@@ -72,6 +72,7 @@ pub struct SimDisk {
     site: Site,
     memory: MemoryStore,
     chunks: Arc<ChunkMemory>,
+    pub shards: Arc<MemoryShards>,
     state: Mutex<State>,
     dice: Dice,
     speed: DiskSpeed,
@@ -98,6 +99,7 @@ impl SimDisk {
             site,
             memory: MemoryStore::new(),
             chunks: Arc::default(),
+            shards: Arc::new(MemoryShards::with_latency(speed.write + speed.sync)),
             state: Mutex::default(),
             dice,
             speed,
@@ -142,6 +144,7 @@ impl SimDisk {
     pub fn set_full(&self, is_full: bool) {
         self.memory.set_full(is_full);
         self.chunks.set_full(is_full);
+        self.shards.set_full(is_full);
     }
 
     /// Injects a stray row by copying an existing row to a new key. The node must be down.

@@ -94,6 +94,7 @@ pub struct World {
 
 impl World {
     /// Creates the machines for `mix` without booting them.
+    #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
     pub fn new(mix: &Mix, paths: &Paths, events: Events) -> Self {
         time::set_outside(Moment::default());
         let (recorder, seed) = (Recorder::new(events), mix.seed);
@@ -108,6 +109,8 @@ impl World {
             listed: sites.iter().copied().filter(is_used).collect(),
             ..Endpoints::default()
         };
+        let regions = machines.region_ids().filter(|_| mix.has_packs);
+        let cold: BTreeMap<_, _> = regions.map(|region| (region, Arc::default())).collect();
         let node = |site: Site| {
             let dice = Dice::new(seed, &format!("disk of {site}"));
             let machine = Machine {
@@ -115,6 +118,7 @@ impl World {
                 // Only a joining region's configuration lists that region.
                 cluster: Arc::clone(cluster.region(&site.region).map_or(&machines, |_| &cluster)),
                 disk: Arc::new(SimDisk::new(site, mix.disk, dice, recorder.clone())),
+                cold: cold.get(&site.region).cloned(),
                 clock: Arc::default(),
                 fabric: fabric.clone(),
                 has_torn_tail: false,

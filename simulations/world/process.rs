@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use atoll::config::ClusterConfig;
 use atoll::node::Handles;
+use atoll::storage::MemoryCold;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot};
@@ -28,6 +29,8 @@ pub struct Machine {
     pub site: Site,
     pub cluster: Arc<ClusterConfig>,
     pub disk: Arc<SimDisk>,
+    /// The region's cold store, if it has one.
+    pub cold: Option<Arc<MemoryCold>>,
     pub clock: Arc<SimClock>,
     pub fabric: Fabric,
     /// Whether the last crash tore a write. A real store detects this when it is opened.

@@ -40,6 +40,7 @@ use crate::erasure::Erasures;
 use crate::feeds::Feeds;
 use crate::health::status::StatusReporter;
 use crate::model::ids::RegionId;
+use crate::model::lifecycle::Day;
 use crate::model::region_list::Secondary;
 use crate::objects::{MissingObjects, Objects};
 use crate::ports::clock::ClusterClock;
@@ -75,6 +76,8 @@ pub(crate) struct ApiSettings {
     pub(crate) s3_global_names: bool,
     /// Whether new S3 buckets have ACLs enabled by default.
     pub(crate) s3_acls: bool,
+    /// The unit of `Days` in `RestoreObject`.
+    pub(crate) lifecycle_day: Day,
     /// The destinations that notification configurations may refer to.
     pub(crate) sinks: Vec<SinkConfig>,
 }

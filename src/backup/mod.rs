@@ -19,6 +19,7 @@ mod archiver;
 pub(crate) mod backup_test;
 mod batch;
 mod chunks;
+mod cold;
 mod envelope;
 mod error;
 mod image;
@@ -34,6 +35,7 @@ mod service;
 mod target;
 mod verify;
 
+pub(crate) use cold::S3ColdStore;
 pub(crate) use error::BackupError;
 pub(crate) use jobs::{Job, JobKind, Jobs, Progress, Report};
 pub(crate) use manifest::Manifest;

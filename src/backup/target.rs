@@ -31,13 +31,13 @@ use crate::wire::codec;
 
 const KEY_BYTES_MIN: usize = 32;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time allowed for one S3 request, which transfers at most about 12 MiB.
+/// Time allowed for one S3 request, which transfers at most about 16 MiB.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An open backup target. Paths are relative to its root. Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct Target {
-    store: Arc<dyn ObjectStore>,
+    pub(super) store: Arc<dyn ObjectStore>,
     pub(super) location: Arc<BackupLocation>,
     pub(super) envelope: Envelope,
 }

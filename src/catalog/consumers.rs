@@ -2,6 +2,7 @@
 //! replication slots (decision 0073).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -37,6 +38,19 @@ pub struct ConsumerCatalog {
 }
 
 impl ConsumerCatalog {
+    /// Extends the grace period of garbage to cover the log entries that backups have not archived.
+    pub(crate) fn extend_for_backups(&self, grace: Duration, now: WallTime) -> Duration {
+        /// Maximum time for which a stalled backup keeps unreferenced chunks on disk.
+        const HOLD_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+        let consumers = self.all().unwrap_or_default();
+        let backups = consumers
+            .iter()
+            .filter(|consumer| matches!(consumer.id, ConsumerId::Backup(_)));
+        let delays =
+            backups.map(|backup| Duration::from_millis(now.millis_since(backup.updated_at)).min(HOLD_MAX));
+        delays.fold(grace, Ord::max)
+    }
+
     pub(crate) fn new(store: Arc<dyn Store>, partitions: Arc<PartitionTable>) -> Self {
         Self {
             store,

@@ -18,6 +18,7 @@ pub(crate) mod limits;
 pub(crate) mod lines;
 pub(crate) mod output;
 mod pages;
+mod storage;
 mod survey;
 pub(crate) mod text;
 
@@ -183,6 +184,9 @@ pub(crate) enum ClientCommand {
     /// Create, manage and revoke access keys
     #[command(subcommand)]
     Key(key::KeyCommand),
+    /// Show the tiers, erasure coding and disks that store object data
+    #[command(subcommand)]
+    Storage(storage::StorageCommand),
     /// Show the state of encryption at rest, and rotate root keys
     #[command(subcommand)]
     Encryption(encryption::EncryptionCommand),
@@ -239,6 +243,7 @@ impl ClientCommand {
             Self::Placement(command) => placement::run(command, context).await,
             Self::Node(command) => nodes::run(command, context).await,
             Self::Key(command) => key::run(command, context).await,
+            Self::Storage(command) => storage::run(command, context).await,
             Self::Encryption(command) => encryption::run(command, context).await,
             Self::Audit(command) => audit::run(command, context).await,
             Self::Login(args) => login::run(args, context).await,

@@ -49,7 +49,7 @@ impl FromStr for BackupLocation {
     }
 }
 
-/// Everything that is needed to access a backup.
+/// Everything that is needed to access a backup or a cold tier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupTarget {
     pub location: BackupLocation,
@@ -257,15 +257,6 @@ impl Source<'_> {
             let reason = "it names a region: use a name from `atoll placement list`";
             return Err(self.invalid("backup.placement", name, reason));
         }
-        if let Some(endpoint) = &raw.s3_endpoint
-            && protocol_of(endpoint.get_ref()) != Ok(SinkProtocol::Webhook)
-        {
-            return Err(self.invalid(
-                "backup.s3_endpoint",
-                endpoint,
-                "use https://HOST:PORT or http://HOST:PORT",
-            ));
-        }
         let duration = |field, raw: &Option<_>, default| {
             self.number(field, raw.as_ref(), 500..=36_500 * DAY_MS, default)
                 .map(Duration::from_millis)
@@ -275,7 +266,7 @@ impl Source<'_> {
             target: BackupTarget {
                 location: self.text_field("backup.target", &raw.target)?,
                 key_file: raw.key_file.clone(),
-                s3_endpoint: raw.s3_endpoint.clone().map(Spanned::into_inner),
+                s3_endpoint: self.endpoint("backup.s3_endpoint", raw.s3_endpoint.as_ref())?,
                 s3_region: raw.s3_region.clone(),
                 s3_credentials_file: raw.s3_credentials_file.clone(),
                 ca_file: raw.ca_file.clone(),
@@ -286,6 +277,19 @@ impl Source<'_> {
             snapshot_interval: duration("backup.snapshot_interval_ms", &raw.snapshot_interval_ms, DAY_MS)?,
             retention: duration("backup.retention_ms", &raw.retention_ms, 7 * DAY_MS)?,
         })
+    }
+
+    pub(super) fn endpoint(
+        &self,
+        field: &str,
+        raw: Option<&Spanned<String>>,
+    ) -> Result<Option<String>, ConfigError> {
+        match raw {
+            Some(url) if protocol_of(url.get_ref()) != Ok(SinkProtocol::Webhook) => {
+                Err(self.invalid(field, url, "use https://HOST:PORT or http://HOST:PORT"))
+            }
+            _ => Ok(raw.map(|url| url.get_ref().clone())),
+        }
     }
 
     pub(super) fn sinks(&self, tables: &[RawSink]) -> Result<Vec<SinkConfig>, ConfigError> {

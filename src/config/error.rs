@@ -10,6 +10,7 @@ use crate::model::consensus::factor::FactorError;
 use crate::model::hubs::HubError;
 use crate::model::ids::{NameError, NodeId, RegionId};
 use crate::model::limits;
+use crate::model::striping::InvalidCoding;
 
 /// Error from loading, validating or querying a configuration.
 #[derive(Debug, thiserror::Error)]
@@ -115,6 +116,8 @@ pub enum FieldError {
     },
     #[error(transparent)]
     Factor(#[from] FactorError),
+    #[error(transparent)]
+    Coding(#[from] InvalidCoding),
     #[error(transparent)]
     Hubs(HubError),
     #[error(

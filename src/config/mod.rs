@@ -12,6 +12,7 @@
 //! - [`host_port`]: unresolved addresses.
 //! - [`link`]: simulated network conditions for `atoll wan`.
 //! - `nodes`: additional nodes for `atoll dev --nodes`.
+//! - `storage`: disks, erasure coding and the cold tier.
 //! - [`error`]: error types.
 //! - `raw`, `source`, `parse` and `parse_links`: the parser.
 
@@ -32,6 +33,7 @@ mod parse_roles;
 mod placement;
 mod raw;
 mod source;
+mod storage;
 pub mod types;
 
 #[cfg(test)]
@@ -51,4 +53,5 @@ pub use link::{Direction, LinkShape};
 pub use options::{
     ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, ProxyOptions, ReplicationOptions, StorageOptions,
 };
+pub use storage::{ColdConfig, DiskConfig};
 pub use types::{ClusterConfig, NodeConfig, RegionConfig};

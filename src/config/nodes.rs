@@ -73,6 +73,7 @@ impl ClusterConfig {
             s3: derive("s3", &first.s3)?,
             s3_listen: derive("s3_listen", &first.s3_listen)?,
             zone: first.zone,
+            disks: first.disks.clone(),
         };
         for (_, other) in self.nodes() {
             if other.id == node.id {

@@ -20,6 +20,7 @@ const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
 const TIB: u64 = 1024 * GIB;
 pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+pub(super) const TRANSITION_BYTES_MIN: u64 = 128 * 1024;
 
 /// `[replication]`: log shipping between regions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,6 +127,19 @@ pub struct StorageOptions {
     /// `idempotency_retention_ms`, default 86,400,000 (one day), 1000 to 2,592,000,000 (30 days):
     /// time for which a retry with the same `Idempotency-Key` receives the original outcome.
     pub idempotency_retention: Duration,
+    /// `compression_level`, default 1, 0 to 19: zstd level for object data. 0 disables compression.
+    pub compression_level: i32,
+    /// `pack_after_ms`, default 600,000 (ten minutes), 0 to 2,592,000,000 (30 days): age at which
+    /// replicated object data is erasure-coded or moved to its tier. Short-lived data never is.
+    pub pack_after: Duration,
+    /// `pack_interval_ms`, default 60,000, 100 to 86,400,000: minimum pause between the scans that
+    /// pack, compact, repair and sweep object data.
+    pub pack_interval: Duration,
+    /// `repair_after_ms`, default 600,000 (ten minutes), 0 to 2,592,000,000 (30 days): time for which
+    /// a node may be unreachable before its shards are rebuilt on other nodes.
+    pub repair_after: Duration,
+    /// `read_cache_bytes`, default 64 MiB, 0 to 1 TiB: memory for warm and cold chunks.
+    pub read_cache_bytes: u64,
 }
 
 impl StorageOptions {
@@ -143,6 +157,11 @@ impl StorageOptions {
                 let default_ms = limits::IDEMPOTENCY_SECONDS * 1000;
                 table.milliseconds("idempotency_retention_ms", 1000..=30 * DAY_MS, default_ms)?
             },
+            compression_level: table.number("compression_level", 0..=19, 1)?,
+            pack_after: table.milliseconds("pack_after_ms", 0..=30 * DAY_MS, 600_000)?,
+            pack_interval: table.milliseconds("pack_interval_ms", 100..=DAY_MS, 60_000)?,
+            repair_after: table.milliseconds("repair_after_ms", 0..=30 * DAY_MS, 600_000)?,
+            read_cache_bytes: table.number("read_cache_bytes", 0..=TIB, 64 * MIB)?,
         })
     }
 }
@@ -309,6 +328,13 @@ pub struct ObjectsOptions {
     /// `lifecycle_interval_ms`, default 3,600,000 (one hour), 1,000 to 86,400,000 (one day):
     /// interval between the scans that apply bucket lifecycle rules.
     pub lifecycle_interval: Duration,
+    /// `lifecycle_day_ms`, default 86,400,000, 1,000 to 86,400,000: length of a day in lifecycle
+    /// rules, restores and `INTELLIGENT_TIERING`. Shorten it only for tests. The minimum of
+    /// `garbage_grace_ms` is at most one such day.
+    pub lifecycle_day: Duration,
+    /// `transition_min_bytes`, default 131,072, 0 to 1 GiB: size below which a lifecycle rule without
+    /// a size filter does not transition an object. The default is that of Amazon S3.
+    pub transition_min_bytes: u64,
     /// `access_log_interval_ms`, default 60,000, 100 to 3,600,000: time for which a node collects
     /// access log records before it writes them to the target bucket.
     pub access_log_interval: Duration,
@@ -325,6 +351,8 @@ impl Default for ObjectsOptions {
             acls: false,
             garbage_grace: Duration::from_millis(DAY_MS),
             lifecycle_interval: Duration::from_millis(limits::LIFECYCLE_INTERVAL_MS),
+            lifecycle_day: Duration::from_millis(DAY_MS),
+            transition_min_bytes: TRANSITION_BYTES_MIN,
             access_log_interval: Duration::from_secs(60),
             access_log_bytes: 1 << 20,
         }

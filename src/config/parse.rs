@@ -16,7 +16,7 @@ use super::error::{ConfigError, FieldError};
 use super::host_port::HostPort;
 use super::options::{
     AUDIT_DAYS, AuditOptions, AuthOptions, ClockOptions, DAY_MS, HttpOptions, ObjectsOptions,
-    ReplicationOptions, StorageOptions, read_health,
+    ReplicationOptions, StorageOptions, TRANSITION_BYTES_MIN, read_health,
 };
 use super::raw::{RawAudit, RawAuth, RawCluster, RawNode, RawObjects, RawRegion};
 use super::source::Source;
@@ -26,6 +26,7 @@ use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::ids::PartitionCount;
 use crate::model::limits;
 use crate::model::rate_limit::RateLimit;
+use crate::model::striping::Coding;
 
 /// Default partition count. 64 partitions can keep a region of three many-core nodes busy.
 const PARTITIONS_DEFAULT: u32 = 64;
@@ -165,8 +166,16 @@ impl Source<'_> {
             1000..=DAY_MS,
             limits::LIFECYCLE_INTERVAL_MS,
         )?;
-        let grace = raw.garbage_grace_ms.as_ref();
-        let grace_ms = self.number("objects.garbage_grace_ms", grace, 600_000..=30 * DAY_MS, DAY_MS)?;
+        let (day, size) = (raw.lifecycle_day_ms.as_ref(), raw.transition_min_bytes.as_ref());
+        let day_ms = self.number("objects.lifecycle_day_ms", day, 1000..=DAY_MS, DAY_MS)?;
+        let size = self.number(
+            "objects.transition_min_bytes",
+            size,
+            0..=1 << 30,
+            TRANSITION_BYTES_MIN,
+        )?;
+        let (grace, range) = (raw.garbage_grace_ms.as_ref(), day_ms.min(600_000)..=30 * DAY_MS);
+        let grace_ms = self.number("objects.garbage_grace_ms", grace, range, DAY_MS)?;
         let (interval, bytes) = (raw.access_log_interval_ms.as_ref(), raw.access_log_bytes.as_ref());
         let interval_ms = self.number(
             "objects.access_log_interval_ms",
@@ -181,6 +190,8 @@ impl Source<'_> {
             acls: raw.acls,
             garbage_grace: Duration::from_millis(grace_ms),
             lifecycle_interval: Duration::from_millis(lifecycle_ms),
+            lifecycle_day: Duration::from_millis(day_ms),
+            transition_min_bytes: size,
             access_log_interval: Duration::from_millis(interval_ms),
             access_log_bytes: bytes as usize,
         })
@@ -216,6 +227,8 @@ impl Source<'_> {
             id: raw_id,
             replication_factor: raw_factor,
             node: raw_nodes,
+            erasure_coding,
+            cold,
             ..
         } = raw.get_ref();
         let id = self.text_field("region.id", raw_id)?;
@@ -235,11 +248,15 @@ impl Source<'_> {
             .iter()
             .map(|node| self.node(node.get_ref(), seen))
             .collect::<Result<_, _>>()?;
-        Ok(RegionConfig {
+        let mut region = RegionConfig {
             id,
             replication_factor: self.replication_factor(raw_factor.as_ref(), raw_nodes.len())?,
             nodes,
-        })
+            coding: Coding::Auto,
+            cold: cold.as_ref().map(|cold| self.cold(cold)).transpose()?,
+        };
+        region.coding = self.coding(erasure_coding.as_ref(), &region)?;
+        Ok(region)
     }
 
     fn replication_factor(
@@ -304,6 +321,7 @@ impl Source<'_> {
             s3,
             s3_listen,
             zone: self.optional("region.node.zone", raw.zone.as_ref())?,
+            disks: self.disks(&raw.disks)?,
         })
     }
 

@@ -60,7 +60,7 @@ fn the_options_commented_out_in_the_shipped_file_are_the_defaults() {
         .filter(|line| line.starts_with('[') || line.contains(" = "))
         .map(|l| format!("{l}\n"))
         .collect();
-    assert_eq!(tables.lines().filter(|line| line.contains(" = ")).count(), 50);
+    assert_eq!(tables.lines().filter(|line| line.contains(" = ")).count(), 57);
     let mut config = ClusterConfig::parse("regions.toml", &format!("{MINIMAL}{tables}")).unwrap();
     // The presence of the table enables HTTPS.
     assert_eq!(config.https.take(), Some(HttpsOptions::default()));
@@ -162,6 +162,7 @@ fn every_option_is_read() {
         purge_interval: Duration::from_millis(1003),
         conflict_log_retention: Duration::from_millis(1004),
         idempotency_retention: Duration::from_millis(1005),
+        ..StorageOptions::default()
     };
     assert_eq!(config.storage, storage);
     let http = HttpOptions {

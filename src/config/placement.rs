@@ -7,7 +7,7 @@ use crate::model::hubs::HubLayout;
 use crate::model::placement::Placement;
 
 /// An engine receives a quarter of each memory budget. With the defaults, the maximum number of
-/// placements then adds 512 MiB.
+/// placements then adds 768 MiB.
 const MEMORY_DIVISOR: u64 = 4;
 /// The smallest memory budget that `regions.toml` accepts.
 const MEMORY_BYTES_MIN: u64 = 1024 * 1024;
@@ -25,6 +25,7 @@ impl ClusterConfig {
             storage: StorageOptions {
                 block_cache_bytes: share(self.storage.block_cache_bytes),
                 memtable_bytes: share(self.storage.memtable_bytes),
+                read_cache_bytes: self.storage.read_cache_bytes / MEMORY_DIVISOR,
                 ..self.storage.clone()
             },
             partitions: placement.partitions,

@@ -10,6 +10,7 @@ use crate::config::destinations::{RawBackup, RawSink};
 use crate::config::dns::RawDns;
 use crate::config::encryption::RawEncryption;
 use crate::config::oidc::RawOidc;
+use crate::config::storage::{RawCold, RawDisk};
 
 use super::link::{Bandwidth, Milliseconds, Percent};
 use super::options::{HttpsOptions, ProxyOptions};
@@ -86,6 +87,8 @@ pub(super) struct RawObjects {
     pub(super) acls: bool,
     pub(super) garbage_grace_ms: Option<Spanned<i64>>,
     pub(super) lifecycle_interval_ms: Option<Spanned<i64>>,
+    pub(super) lifecycle_day_ms: Option<Spanned<i64>>,
+    pub(super) transition_min_bytes: Option<Spanned<i64>>,
     pub(super) access_log_interval_ms: Option<Spanned<i64>>,
     pub(super) access_log_bytes: Option<Spanned<i64>>,
 }
@@ -100,6 +103,8 @@ pub(super) struct RawRegion {
     pub(super) role: Option<Spanned<String>>,
     pub(super) primary: Option<Spanned<String>>,
     pub(super) takeover_after_ms: Option<Spanned<i64>>,
+    pub(super) erasure_coding: Option<Spanned<String>>,
+    pub(super) cold: Option<RawCold>,
     /// The `[[region.node]]` entries. Defaults to empty, so that a missing list and an empty list
     /// produce the same error.
     #[serde(default)]
@@ -119,6 +124,8 @@ pub(super) struct RawNode {
     pub(super) s3: Option<Spanned<String>>,
     pub(super) s3_listen: Option<Spanned<String>>,
     pub(super) zone: Option<Spanned<String>>,
+    #[serde(default)]
+    pub(super) disks: Vec<RawDisk>,
 }
 
 /// Unvalidated contents of a `[[link]]` entry.

@@ -18,11 +18,13 @@ use crate::config::destinations::{BackupConfig, SinkConfig};
 use crate::config::dns::DnsConfig;
 use crate::config::encryption::EncryptionConfig;
 use crate::config::oidc::OidcConfig;
+use crate::config::storage::{ColdConfig, DiskConfig};
 use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::health::HealthThresholds;
 use crate::model::hubs::HubLayout;
 use crate::model::ids::{ClusterName, NodeId, PartitionCount, RegionId, Zone};
 use crate::model::region_list::Secondary;
+use crate::model::striping::Coding;
 
 /// The contents of `regions.toml`. Created only by [`ClusterConfig::parse`] and
 /// [`ClusterConfig::load`].
@@ -82,6 +84,9 @@ pub struct RegionConfig {
     /// The region's nodes, never empty. The field is private so that lookups can rely on the
     /// parser's validation.
     pub(super) nodes: Vec<NodeConfig>,
+    /// The `erasure_coding` option. A fixed scheme always fits the configured nodes.
+    pub coding: Coding,
+    pub cold: Option<ColdConfig>,
 }
 
 /// A node with its advertised and listen addresses.
@@ -106,6 +111,8 @@ pub struct NodeConfig {
     pub s3_listen: Option<HostPort>,
     /// Failure domain within the region, such as a rack or availability zone.
     pub zone: Option<Zone>,
+    /// Directories for object data. If empty, the data directory holds the object data.
+    pub disks: Vec<DiskConfig>,
 }
 
 impl ClusterConfig {

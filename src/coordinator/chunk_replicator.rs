@@ -34,10 +34,12 @@ const SOURCES_PER_REGION_MAX: usize = 3;
 /// the write's permit is released for other uploads, and slower nodes fetch the chunk later.
 const STRAGGLER_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// A node from which chunks can be fetched.
+/// A place from which chunks can be fetched.
 pub(crate) enum ChunkSource {
     /// A node in this region.
     Node(NodeId),
+    /// The packs of this region.
+    Packs,
     /// A connection to a node in another region.
     Link(Arc<dyn Connection>),
 }
@@ -97,8 +99,8 @@ impl ChunkReplicator {
     /// Returns the nodes from which to fetch a partition's chunks, in order of preference.
     ///
     /// The partition's replicas come first. The region's other nodes are next, because they may
-    /// have held the partition earlier. If `include_remote` is set, other regions follow, nearest
-    /// first.
+    /// have held the partition earlier. The region's packs follow, and then, if `include_remote` is
+    /// set, other regions, nearest first.
     pub(crate) fn chunk_sources(&self, partition: PartitionId, include_remote: bool) -> Vec<ChunkSource> {
         let raft = self.raft.as_ref();
         let mut nodes = raft.map_or_else(Vec::new, |raft| {
@@ -109,6 +111,7 @@ impl ChunkReplicator {
         let mut seen = BTreeSet::new();
         nodes.retain(|node| seen.insert(*node));
         let mut sources: Vec<ChunkSource> = nodes.into_iter().map(ChunkSource::Node).collect();
+        sources.extend(self.local_chunks.chunks.has_packs().then_some(ChunkSource::Packs));
         if !include_remote {
             return sources;
         }
@@ -161,6 +164,7 @@ impl ChunkReplicator {
     fn connection_to(&self, source: &ChunkSource) -> Result<Arc<dyn Connection>, RegionError> {
         match (source, &self.raft) {
             (ChunkSource::Link(connection), _) => Ok(Arc::clone(connection)),
+            (ChunkSource::Packs, _) => Err(RegionError::unexpected()),
             (ChunkSource::Node(node), Some(raft)) => raft.client.connection(*node).map_err(call_failed),
             (ChunkSource::Node(node), None) => Err(RegionError::unavailable(format!(
                 "{node} is not a node of this region"
@@ -185,6 +189,9 @@ impl ChunkReplicator {
         source: &ChunkSource,
         ids: &[ChunkId],
     ) -> Result<Vec<Option<Chunk>>, RegionError> {
+        if let (ChunkSource::Packs, Some(first)) = (source, ids.first()) {
+            return Ok(vec![Box::pin(self.local_chunks.packs.read(*first)).await]);
+        }
         let request = PeerRequest::Chunks(ChunkRequest::Get(ids.to_vec())).encode();
         let connection = self.connection_to(source)?;
         let chunks: Vec<Option<Bytes>> =
@@ -215,6 +222,9 @@ impl ChunkReplicator {
     ) -> Result<Vec<bool>, RegionError> {
         if matches!(source, ChunkSource::Node(node) if *node == self.identity.node) {
             return self.local_chunks.has_chunks(ids).await;
+        }
+        if matches!(source, ChunkSource::Packs) {
+            return Box::pin(self.local_chunks.packs.available(ids)).await;
         }
         let request = PeerRequest::Chunks(ChunkRequest::Has(ids.to_vec())).encode();
         self.send_chunk_request(source, request).await

@@ -193,7 +193,7 @@ impl DepartureSurvey {
         &self,
         after: Option<ChunkId>,
     ) -> Result<(Vec<ChunkId>, Option<ChunkId>), RegionError> {
-        let page = self.chunks.stored().list(after).await;
+        let page = self.chunks.list_with_packs(after).await;
         let page = page.map_err(|error| RegionError::unavailable(error.to_string()))?;
         Ok((page.ids, page.next))
     }
@@ -273,11 +273,13 @@ impl DepartureSurvey {
         if let Some(bytes) = self.chunk_replicator.local_chunks.read_local_chunk(id).await {
             return Ok(bytes);
         }
-        for node in self.other_nodes() {
-            let found = self
-                .chunk_replicator
-                .get_chunks(&ChunkSource::Node(node), &[id])
-                .await;
+        for source in self
+            .other_nodes()
+            .into_iter()
+            .map(ChunkSource::Node)
+            .chain([ChunkSource::Packs])
+        {
+            let found = self.chunk_replicator.get_chunks(&source, &[id]).await;
             if let Some(chunk) = found.into_iter().flatten().flatten().next() {
                 return Ok(chunk.bytes().clone());
             }

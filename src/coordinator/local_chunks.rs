@@ -18,6 +18,7 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::object::ChunkId;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::tick::Tick;
+use crate::packs::PackReader;
 use crate::ports::chunks::ChunkError;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::store::StoreError;
@@ -39,6 +40,7 @@ pub(crate) struct LocalChunks {
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) packs: Arc<PackReader>,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) partitions: Arc<PartitionTable>,
@@ -54,6 +56,19 @@ impl LocalChunks {
         let stored = self.chunks.stored();
         self.chunks.sweeps.protect(stored, ids);
         stored.has(ids).await.map_err(|error| unavailable(&error))
+    }
+
+    /// Returns, for each chunk, whether this node has it or can read it from a pack.
+    async fn has_in_region(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
+        let mut found = self.has_chunks(ids).await?;
+        if found.contains(&false) {
+            let packed = self.packs.available(ids).await?;
+            found
+                .iter_mut()
+                .zip(packed)
+                .for_each(|(found, is_packed)| *found |= is_packed);
+        }
+        Ok(found)
     }
 
     pub(super) async fn in_use_locally(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RegionError> {
@@ -183,10 +198,15 @@ impl LocalChunks {
         from: &PeerNode,
         request: ChunkRequest,
     ) -> Bytes {
+        // The nodes of this region read the packs themselves.
+        let includes_packs = from.region != self.identity.region;
         match request {
             ChunkRequest::Get(ids) => {
-                let response = self.serve_chunks(&ids).await;
+                let response = self.serve_chunks(&ids, includes_packs).await;
                 response.unwrap_or_else(|error| encode_response(&Err::<(), _>(error)))
+            }
+            ChunkRequest::Has(ids) if includes_packs => {
+                encode_response(&Box::pin(self.has_in_region(&ids)).await)
             }
             ChunkRequest::Has(ids) => encode_response(&self.has_chunks(&ids).await),
             ChunkRequest::InUse(ids) => encode_response(&self.in_use_locally(ids).await),
@@ -213,13 +233,18 @@ impl LocalChunks {
 
     /// Reads the requested chunks in order until their total size reaches the maximum chunk size,
     /// and returns the encoded response.
-    async fn serve_chunks(&self, ids: &[ChunkId]) -> Result<Bytes, RegionError> {
+    async fn serve_chunks(&self, ids: &[ChunkId], includes_packs: bool) -> Result<Bytes, RegionError> {
         // Serve chunks even if this node was removed from its region. They are still valid, and
         // other nodes may be missing them.
         let admission = self.admissions.admit(0, None)?;
         let (mut chunks, mut bytes) = (Vec::new(), 0);
         for id in ids {
-            let chunk = self.read_local_chunk(*id).await;
+            let mut chunk = self.read_local_chunk(*id).await;
+            if chunk.is_none() && includes_packs {
+                chunk = Box::pin(self.packs.read(*id))
+                    .await
+                    .map(|chunk| chunk.bytes().clone());
+            }
             bytes += chunk.as_ref().map_or(0, Bytes::len);
             chunks.push(chunk);
             // With `>=`, a full-size chunk ends the response.

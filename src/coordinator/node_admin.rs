@@ -13,6 +13,7 @@ use crate::model::consensus::{ChangeNodeError, NodeChange};
 use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::placement::PlacementName;
+use crate::packs::PackReader;
 use crate::region::RaftHandles;
 use crate::region::nodes_view::{NodeState, NodesView, RegionNodeView};
 use crate::topology::counterparts::Counterparts;
@@ -43,6 +44,7 @@ pub(crate) struct NodeAdmin {
     /// `None` if the node does not encrypt its data.
     pub(crate) encryption: Option<Arc<dyn EncryptionAdmin>>,
     pub(crate) scope: EngineScope,
+    pub(crate) packs: Arc<PackReader>,
     /// Empty in a placement engine.
     pub(crate) engines: Arc<Counterparts<NodeAdmin>>,
 }
@@ -107,6 +109,9 @@ impl NodeAdmin {
                 self.identity.region
             )));
         };
+        if matches!(change, NodeChange::Remove { .. }) {
+            self.packs.region.check_removal(node)?;
+        }
         let changed = raft.membership.change_node(node, change).await;
         changed.map_err(|error| to_region_error(&error))
     }

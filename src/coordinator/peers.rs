@@ -200,6 +200,10 @@ impl PeerRequestHandler for PeerHandler {
                 executed.unwrap_or_else(|_| encode_response(&RelayOutcome::NotServing))
             }
             PeerRequest::Departure(request) => Box::pin(self.departure_survey.handle(&from, request)).await,
+            PeerRequest::Packs(_) if from.region != self.identity.region => {
+                return Err(DecodeError::new("a pack request", "it is from another region"));
+            }
+            PeerRequest::Packs(request) => Box::pin(self.local_chunks.packs.region.handle(*request)).await,
             PeerRequest::Chunks(request) => self.local_chunks.handle_chunk_request(&from, request).await,
         })
     }

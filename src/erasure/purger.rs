@@ -22,6 +22,7 @@ use crate::model::raft::RaftIndex;
 use crate::model::record::RowId;
 use crate::model::rows::Row;
 use crate::objects::Sweeper;
+use crate::packs::{Compactor, ErasureProgress};
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use crate::ports::error_chain;
 use crate::ports::store::{Durability, Store, commit};
@@ -57,6 +58,7 @@ struct Round {
     is_cleared: bool,
     /// Unreferenced chunks that have not been removed yet.
     chunks: Option<BTreeSet<ChunkId>>,
+    packs: Option<ErasureProgress>,
 }
 
 /// Purges deleted values from one node.
@@ -67,6 +69,7 @@ pub(crate) struct Purger {
     pub(crate) chunks: Arc<NodeChunks>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) sweeper: Arc<Sweeper>,
+    pub(crate) compactor: Compactor,
     /// Indexed by partition ID.
     pub(crate) handles: Arc<[PartitionHandle]>,
     /// `None` in a single-node region.
@@ -105,6 +108,9 @@ impl Purger {
                 .await?
         {
             blocker = Some("removing unreferenced chunks that are no longer in use".to_owned());
+        }
+        if blocker.is_none() && !Box::pin(self.compactor.erase(&owners, &mut round.packs)).await? {
+            blocker = Some("rewriting the packs that contain unreferenced chunks".to_owned());
         }
         let detail = blocker.as_deref().unwrap_or("compacting the files");
         self.report(erasure, stage, detail).await?;

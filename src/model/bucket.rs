@@ -48,6 +48,8 @@ pub const RESTRICT_PUBLIC_BUCKETS: &str = "RestrictPublicBuckets";
 /// Name of the document that holds the bucket's lifecycle rules. See
 /// [`Rule`](crate::model::lifecycle::Rule).
 pub const LIFECYCLE: &str = "lifecycle";
+/// Name of the document with the value of `x-amz-transition-default-minimum-object-size`.
+pub const TRANSITION_SIZE: &str = "transition_size";
 /// Name of the document whose presence enables Object Lock. It holds the [`DefaultRetention`], or
 /// is empty.
 pub const OBJECT_LOCK: &str = "object_lock";

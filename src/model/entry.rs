@@ -8,6 +8,7 @@ use crate::model::change::EncodedCommit;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::{IdempotencyRecord, IdempotencyScope};
 use crate::model::ids::Incarnation;
+use crate::model::pack::PackChange;
 use crate::model::repair::RowRepair;
 use crate::model::replication::retention::LogTruncation;
 
@@ -38,6 +39,8 @@ pub struct Entry {
     pub resync_step: Option<ResyncStep>,
     /// A new value for the partition state's `lost_incarnation`.
     pub lost_incarnation: Option<Incarnation>,
+    /// A change to the pack catalog. An entry with such a change does nothing else.
+    pub pack_change: Option<Box<PackChange>>,
     /// 64-bit digest of the leader's rows before this entry. A node with a different digest has
     /// diverged from the committed state.
     pub digest: u64,
@@ -53,6 +56,7 @@ impl Entry {
             repairs,
             resync_step,
             lost_incarnation,
+            pack_change,
             at: _,
             commits: _,
             digest: _,
@@ -63,6 +67,7 @@ impl Entry {
             && repairs.is_empty()
             && resync_step.is_none()
             && lost_incarnation.is_none()
+            && pack_change.is_none()
     }
 }
 

@@ -1,42 +1,74 @@
 //! Evaluates bucket lifecycle rules to determine when objects, noncurrent versions and incomplete
-//! multipart uploads expire. The effect of expiration is decided in the write path, by
+//! multipart uploads expire, and when versions change their storage class. The effect of expiration is decided in the write path, by
 //! [`ExpireVersion`](crate::model::rows::Operation::ExpireVersion).
+
+use std::time::Duration;
 
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::rows::ObjectSummary;
+use crate::model::storage_class::StorageClass;
 
 const DAY_MICROS: u64 = 24 * 60 * 60 * 1_000_000;
 
-/// Expiration of current object versions.
+/// The length of a day, which tests can shorten.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Day(pub Duration);
+
+impl Default for Day {
+    fn default() -> Self {
+        Self(Duration::from_micros(DAY_MICROS))
+    }
+}
+
+impl Day {
+    /// Adds `days` to `since` and rounds up to the next midnight UTC, as S3 does.
+    #[must_use]
+    pub fn midnight_after(self, since: WallTime, days: u32) -> WallTime {
+        let length = self.0.as_micros() as u64;
+        let day = since.as_micros() / length + u64::from(days) + 1;
+        WallTime::from_micros(day.saturating_mul(length))
+    }
+}
+
+/// The size below which rules without a size filter do not transition a version.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct TransitionMinimum {
+    pub bytes: u64,
+    /// Whether smaller versions can still move to `GLACIER` and `DEEP_ARCHIVE`.
+    pub exempts_archives: bool,
+}
+
+/// The time at which an action applies to a current object version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expiration {
-    /// Expires this many days after the version was written.
+    /// This many days after the version was written.
     Days(u32),
-    /// Expires from this date on, regardless of when the version was written.
+    /// From this date on, regardless of when the version was written.
     Date(WallTime),
 }
 
 impl Expiration {
     /// Returns the expiration time of an object with the given write time.
-    fn expires_at(self, written: WallTime) -> WallTime {
+    fn expires_at(self, written: WallTime, day: Day) -> WallTime {
         match self {
-            Self::Days(days) => midnight_after(written, days),
+            Self::Days(0) => written,
+            Self::Days(days) => day.midnight_after(written, days),
             Self::Date(date) => date,
         }
     }
 }
 
-/// Expiration of noncurrent object versions.
+/// The time at which an action applies to a noncurrent object version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoncurrentExpiration {
-    /// Number of days between a version becoming noncurrent and its expiration.
+    /// Number of days between a version becoming noncurrent and the action.
     pub days: u32,
     /// Number of newest noncurrent versions to retain, not counting delete markers.
     pub retained: usize,
 }
 
-/// A bucket lifecycle rule, consisting of an object filter and expiration actions.
+/// A bucket lifecycle rule, consisting of an object filter and actions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rule {
     /// The client-visible rule ID.
@@ -57,6 +89,9 @@ pub struct Rule {
     /// Days after initiation at which incomplete multipart uploads expire. Only the prefix filter
     /// applies to uploads.
     pub upload_days: Option<u32>,
+    pub transitions: Vec<(Expiration, StorageClass)>,
+    pub noncurrent_transitions: Vec<(NoncurrentExpiration, StorageClass)>,
+    pub day: Day,
 }
 
 /// The kind of item that expired.
@@ -148,6 +183,49 @@ impl<'a> Candidate<'a> {
         rules.iter().any(expires)
     }
 
+    /// Returns the class to which the rules move this version as of `now`, if any. As in S3, a
+    /// version only moves to a cheaper class, and the cheapest class wins.
+    #[must_use]
+    pub fn transition(
+        &self,
+        rules: &[Rule],
+        minimum: TransitionMinimum,
+        now: WallTime,
+    ) -> Option<StorageClass> {
+        let (size, written) = (self.version.size, self.version.version.hlc.wall());
+        let mut classes = Vec::new();
+        for rule in rules
+            .iter()
+            .filter(|rule| rule.matches(self.key, Some(size), self.tags))
+        {
+            let current = rule.transitions.iter().filter(|(when, _)| {
+                self.noncurrent_since.is_none() && when.expires_at(written, rule.day) <= now
+            });
+            let noncurrent = rule
+                .noncurrent_transitions
+                .iter()
+                .filter(|(when, _)| self.is_due(*when, rule.day, now));
+            let due = current
+                .map(|(_, class)| *class)
+                .chain(noncurrent.map(|(_, class)| *class));
+            let is_large = size >= minimum.bytes || rule.larger_than.is_some() || rule.smaller_than.is_some();
+            classes.extend(due.filter(|class| is_large || (minimum.exempts_archives && class.is_archive())));
+        }
+        classes
+            .into_iter()
+            .max()
+            .filter(|class| *class > self.version.storage.class && !self.version.is_delete_marker)
+    }
+
+    /// Returns whether an action for noncurrent versions applies to this version.
+    fn is_due(&self, action: NoncurrentExpiration, day: Day, now: WallTime) -> bool {
+        // `>=`: newer versions already fill the retention count.
+        self.newer >= action.retained
+            && self
+                .noncurrent_since
+                .is_some_and(|since| day.midnight_after(since, action.days) <= now)
+    }
+
     /// Returns the category under which the version's expiration is counted.
     #[must_use]
     pub fn kind(&self) -> ExpiredKind {
@@ -177,30 +255,26 @@ impl Rule {
 
     fn expires(&self, candidate: &Candidate<'_>, now: WallTime) -> bool {
         let is_marker = candidate.version.is_delete_marker;
-        if let Some(noncurrent_since) = candidate.noncurrent_since {
-            let is_expired = |rule: NoncurrentExpiration| {
-                // `>=`: newer versions already fill the retention count.
-                candidate.newer >= rule.retained && midnight_after(noncurrent_since, rule.days) <= now
-            };
-            return self.noncurrent_expiration.is_some_and(is_expired);
+        if candidate.noncurrent_since.is_some() {
+            return self
+                .noncurrent_expiration
+                .is_some_and(|action| candidate.is_due(action, self.day, now));
         }
         if is_marker && (candidate.has_older || self.expires_delete_markers) {
             return !candidate.has_older;
         }
         let written = candidate.version.version.hlc.wall();
         self.expiration
-            .is_some_and(|expiration| expiration.expires_at(written) <= now)
+            .is_some_and(|expiration| expiration.expires_at(written, self.day) <= now)
     }
 
-    fn expires_objects(&self) -> bool {
-        self.expiration.is_some() || self.expires_delete_markers || self.noncurrent_expiration.is_some()
+    fn affects_objects(&self) -> bool {
+        let has_transitions = !self.transitions.is_empty() || !self.noncurrent_transitions.is_empty();
+        has_transitions
+            || self.expiration.is_some()
+            || self.expires_delete_markers
+            || self.noncurrent_expiration.is_some()
     }
-}
-
-/// Adds `days` to `since` and rounds up to the next midnight UTC, as S3 does.
-fn midnight_after(since: WallTime, days: u32) -> WallTime {
-    let day = since.as_micros() / DAY_MICROS + u64::from(days) + 1;
-    WallTime::from_micros(day.saturating_mul(DAY_MICROS))
 }
 
 /// Returns the earliest expiration time of a current version and the rule that sets it, or `None`
@@ -214,15 +288,15 @@ pub fn earliest_expiration<'a>(
     let rules = rules
         .iter()
         .filter(|rule| rule.matches(key, Some(size), Some(tags)));
-    let expirations = rules.filter_map(|rule| Some((rule.expiration?.expires_at(written), rule)));
+    let expirations = rules.filter_map(|rule| Some((rule.expiration?.expires_at(written, rule.day), rule)));
     expirations.min_by_key(|(expires_at, _)| *expires_at)
 }
 
-/// Returns the longest key prefix shared by all rules that expire objects, or `None` if there are
-/// no such rules.
+/// Returns the longest key prefix shared by all rules that expire or transition objects, or `None`
+/// if there are no such rules.
 #[must_use]
 pub fn common_rule_prefix(rules: &[Rule]) -> Option<&str> {
-    let rules = rules.iter().filter(|rule| rule.expires_objects());
+    let rules = rules.iter().filter(|rule| rule.affects_objects());
     let prefixes = rules.map(|rule| rule.prefix.as_str());
     prefixes.reduce(|common, other| {
         let letters = common.chars().zip(other.chars());
@@ -236,8 +310,9 @@ pub fn common_rule_prefix(rules: &[Rule]) -> Option<&str> {
 #[must_use]
 pub fn is_upload_expired(rules: &[Rule], key: &str, initiated_at: WallTime, now: WallTime) -> bool {
     let rules = rules.iter().filter(|rule| key.starts_with(&rule.prefix));
-    let days = rules.filter_map(|rule| rule.upload_days).min();
-    midnight_after(initiated_at, days.unwrap_or(limits::UPLOAD_DAYS_DEFAULT)) <= now
+    let ends = rules.filter_map(|rule| Some(rule.day.midnight_after(initiated_at, rule.upload_days?)));
+    let default = Day::default().midnight_after(initiated_at, limits::UPLOAD_DAYS_DEFAULT);
+    ends.min().unwrap_or(default) <= now
 }
 
 #[cfg(test)]
@@ -263,6 +338,7 @@ mod tests {
             is_delete_marker,
             size: if is_delete_marker { 0 } else { 5 },
             etag: String::new(),
+            storage: StorageClass::Standard.into(),
         }
     }
 
@@ -341,6 +417,45 @@ mod tests {
             let rules = [Rule::default(), rule];
             let found = (0..99).find(|day| candidate.is_expired(&rules, at(*day, 0)));
             assert_eq!(found, first_day, "{:?} {candidate:?}", rules[1]);
+        }
+    }
+
+    #[test]
+    fn version_moves_to_the_cheapest_due_class() {
+        use StorageClass::{DeepArchive, Glacier, Standard, StandardIa};
+        let rules = [Rule {
+            transitions: vec![(Expiration::Days(0), StandardIa), (Expiration::Days(3), Glacier)],
+            noncurrent_transitions: vec![(NoncurrentExpiration { days: 2, retained: 0 }, DeepArchive)],
+            ..Rule::default()
+        }];
+        for (class, noncurrent_since, (bytes, exempts_archives), today, expected) in [
+            (Standard, None, (5, false), 11, Some(StandardIa)),
+            (Standard, None, (5, false), 14, Some(Glacier)),
+            (StandardIa, None, (5, false), 13, None),
+            (DeepArchive, None, (5, false), 99, None),
+            (Standard, None, (6, false), 99, None),
+            (Standard, None, (6, true), 11, None),
+            (Standard, None, (6, true), 14, Some(Glacier)),
+            (Standard, Some(at(20, 1)), (5, false), 22, None),
+            (Standard, Some(at(20, 1)), (5, false), 23, Some(DeepArchive)),
+        ] {
+            let version = ObjectSummary {
+                storage: class.into(),
+                ..written(10, false)
+            };
+            let candidate = Candidate {
+                noncurrent_since,
+                ..Candidate::next(&mut None, "a", &version, false)
+            };
+            let minimum = TransitionMinimum {
+                bytes,
+                exempts_archives,
+            };
+            assert_eq!(
+                candidate.transition(&rules, minimum, at(today, 0)),
+                expected,
+                "{class} on day {today}"
+            );
         }
     }
 

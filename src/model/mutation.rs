@@ -179,6 +179,10 @@ pub enum Mutation {
     DecideLocksLocally,
     /// A retention period ends according to the local clock alone.
     EndLockByLocalClock,
+    /// A retired pack is deleted at once, without waiting for nodes to fetch the chunks they use.
+    DeletePackWithoutSurvey,
+    /// The sweep deletes the shards of a pack that is still being written.
+    SweepShardsInFlight,
 }
 
 #[cfg(feature = "simulation")]

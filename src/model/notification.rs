@@ -37,6 +37,12 @@ pub enum EventType {
     ExpirationDelete,
     #[strum(serialize = "LifecycleExpiration:DeleteMarkerCreated")]
     ExpirationDeleteMarkerCreated,
+    #[strum(serialize = "LifecycleTransition")]
+    Transition,
+    #[strum(serialize = "ObjectRestore:Post")]
+    RestorePost,
+    #[strum(serialize = "ObjectRestore:Completed")]
+    RestoreCompleted,
 }
 
 impl EventType {
@@ -54,6 +60,7 @@ impl EventType {
             Operation::RemoveObjectVersion { .. } => Some(Self::Delete),
             Operation::TagObject { .. } => Some(Self::TaggingPut),
             Operation::SetObjectAcl { .. } => Some(Self::AclPut),
+            Operation::SetObjectStorage { .. } => Some(Self::RestorePost),
             _ => None,
         }
     }

@@ -6,6 +6,7 @@
 //! | | `null` | the version in an unversioned bucket |
 //! | | `tags/VERSION` | tags set after the version was written |
 //! | | `tags/VERSION/acl` | an ACL set after the version was written |
+//! | | `tags/VERSION/storage` | a storage class or restore set after the version was written |
 //! | upload | `ID/00000` | headers and metadata of the future object |
 //! | | `ID/00001` to `ID/10000` | a part |
 //!
@@ -27,6 +28,7 @@ use crate::model::limits;
 use crate::model::lock::Lock;
 use crate::model::record::Version;
 use crate::model::sse::{self, Encryption, Segment};
+use crate::model::storage_class::{CLASS_HEADER, RESTORE_HEADER};
 
 /// Version ID of objects in an unversioned bucket.
 pub const NULL_VERSION: &str = "null";
@@ -157,12 +159,14 @@ impl ObjectVersion {
     }
 
     /// Returns the headers without the internal entries [`ACL`], [`CANNED_ACL`], [`LOCK`] and
-    /// [`UPLOAD`], and without the encryption headers that a multipart upload stores for policy
-    /// conditions.
+    /// [`UPLOAD`], without the [storage class](Self::storage), and without the encryption headers
+    /// that a multipart upload stores for policy conditions.
     pub fn visible_headers(&self) -> impl Iterator<Item = &(String, String)> {
         let headers = self.headers.iter();
         let headers = headers.filter(|(name, _)| !name.starts_with(sse::HEADER));
-        headers.filter(|(name, _)| ![ACL, CANNED_ACL, LOCK, UPLOAD].contains(&name.as_str()))
+        headers.filter(|(name, _)| {
+            ![ACL, CANNED_ACL, LOCK, UPLOAD, CLASS_HEADER, RESTORE_HEADER].contains(&name.as_str())
+        })
     }
 
     fn text_bytes(&self) -> usize {
@@ -236,7 +240,7 @@ pub fn pair_bytes(pairs: &[(String, String)]) -> usize {
     pairs.map(|(name, value)| name.len() + value.len() + 2).sum()
 }
 
-/// Tags or an [`ACL`] set after a version was written.
+/// Tags, an [`ACL`] or a storage class set after a version was written.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectTags {
     /// Timestamp of the object version that the tags belong to. The tags are ignored if that
@@ -345,8 +349,20 @@ pub fn acl_sub_key(id: &SubKey) -> Option<SubKey> {
     SubKey::new(&format!("tags/{id}/acl")).ok()
 }
 
-/// Returns the ID of the version that a row belongs to, given the sub-key of the version, its tags
-/// or its ACL.
+/// Returns the sub-key of the row with a version's storage class, or `None` if `id` is too long.
+#[must_use]
+pub fn storage_sub_key(id: &SubKey) -> Option<SubKey> {
+    SubKey::new(&format!("tags/{id}/storage")).ok()
+}
+
+/// Returns whether a sub-key of an object is from [`storage_sub_key`].
+#[must_use]
+pub fn is_storage_sub_key(part: &SubKey) -> bool {
+    part.as_str().ends_with("/storage")
+}
+
+/// Returns the ID of the version that a row belongs to, given the sub-key of the version or of one
+/// of its attributes.
 #[must_use]
 pub fn owning_version(part: &SubKey) -> SubKey {
     let id = part.as_str().split('/').nth(1);
@@ -438,6 +454,7 @@ mod tests {
             is_delete_marker: false,
             size: 0,
             etag: String::new(),
+            storage: Default::default(),
         };
         let versioned = |timestamp| summary(&version_id(version(timestamp, "eu")), version(timestamp, "eu"));
         let unversioned = summary(&null_version(), version(5, "eu"));

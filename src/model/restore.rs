@@ -7,6 +7,7 @@ use crate::model::object::{ACL, ObjectBytes, ObjectVersion};
 use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::model::results::ObjectView;
 use crate::model::rows::bounded::BoundedOperation;
+use crate::model::storage_class::ObjectStorage;
 
 /// Returns an object version with the tags and the ACL that were set after it was written.
 #[must_use]
@@ -22,8 +23,8 @@ pub fn effective_version(object: &ObjectView) -> ObjectVersion {
     version
 }
 
-/// Returns whether two values are equal, apart from their timestamps and the layout of object data.
-/// The lock of `other` may be stricter, because a restore never weakens a lock.
+/// Returns whether two values are equal, apart from their timestamps and the layout and storage
+/// class of object data. The lock of `other` may be stricter, because a restore never weakens a lock.
 #[must_use]
 pub fn are_equivalent(one: &Value, other: &Value) -> bool {
     match (one, other) {
@@ -32,9 +33,11 @@ pub fn are_equivalent(one: &Value, other: &Value) -> bool {
             .map(|(_, content)| content)
             .eq(other.iter().map(|(_, content)| content)),
         (Value::Object(one), Value::Object(other)) => {
-            let attributes = |object| ObjectVersion {
-                bytes: ObjectBytes::default(),
-                ..effective_version(object).with_lock(Lock::default())
+            let attributes = |object| {
+                let mut version = effective_version(object).with_lock(Lock::default());
+                version.bytes = ObjectBytes::default();
+                version.set_storage(ObjectStorage::default());
+                version
             };
             let lock = other.version.lock();
             attributes(one) == attributes(other) && lock.merge(one.version.lock()) == lock

@@ -18,6 +18,7 @@ use crate::model::object::ObjectVersion;
 use crate::model::record::{RecordId, Version};
 use crate::model::rows::{LossReason, ObjectSummary, Row};
 use crate::model::search::SearchPage;
+use crate::model::storage_class::StorageClass;
 use crate::model::usage::{NamespaceUsage, Quota};
 use crate::model::vector::VersionVector;
 
@@ -94,7 +95,7 @@ pub struct ObjectView {
     pub id: SubKey,
     /// Timestamp and origin of the write.
     pub written: Version,
-    /// The object version as it was written.
+    /// The object version as it was written, but with its current lock and storage class.
     pub version: Arc<ObjectVersion>,
     /// The current tags.
     pub tags: Vec<(String, String)>,
@@ -157,6 +158,7 @@ pub enum ListedObject {
         /// Timestamp and origin of the upload's start, or `None` if the upload has ended. Ended
         /// uploads are listed so that their leftover parts can be cleaned up.
         initiated: Option<Version>,
+        class: StorageClass,
     },
 }
 

@@ -82,6 +82,7 @@ struct Subtrees {
     health: Supervisor,
     maintenance: Supervisor,
     objects: Supervisor,
+    packs: Supervisor,
     erasure: Supervisor,
     feeds: Supervisor,
     backup: Supervisor,
@@ -98,6 +99,7 @@ impl Subtrees {
             health: root.subtree("health"),
             maintenance: root.subtree("maintenance"),
             objects: root.subtree("objects"),
+            packs: root.subtree("packs"),
             erasure: root.subtree("erasure"),
             feeds: root.subtree("feeds"),
             backup: root.subtree("backup"),
@@ -150,7 +152,9 @@ impl Assembly {
         let raft = groups.as_ref().map(|groups| groups.handles.clone());
         let requests = Arc::clone(&hooks.requests);
         let engine_hooks = hooks.without_metrics();
+        let packs = wiring::packs::build(cluster, &handles, &partitions, raft.clone(), ports.cold.clone())?;
         let parts = CoordinatorParts {
+            packs: Arc::clone(&packs),
             handles: Arc::clone(&partitions),
             shippers: Arc::clone(&shippers),
             region_table: Arc::clone(&joined.regions),
@@ -212,6 +216,7 @@ impl Assembly {
         let parts = ErasureParts {
             erasures,
             sweeper: wiring::objects::start(&handles, &coordinator, cluster, &subtrees.objects),
+            compactor: wiring::packs::start(&handles, &packs, &subtrees.packs),
             handles: Arc::clone(&partitions),
             raft,
         };
@@ -320,6 +325,7 @@ impl Assembly {
         // otherwise use up the time for the leadership transfers.
         self.subtrees.maintenance.cancel();
         self.subtrees.objects.cancel();
+        self.subtrees.packs.cancel();
         self.subtrees.erasure.cancel();
         self.subtrees.feeds.cancel();
         self.subtrees.backup.cancel();
@@ -346,6 +352,7 @@ impl Assembly {
         self.network.shutdown().await;
         self.subtrees.maintenance.stop().await;
         self.subtrees.objects.stop().await;
+        self.subtrees.packs.stop().await;
         self.subtrees.erasure.stop().await;
         self.subtrees.feeds.stop().await;
         self.subtrees.backup.stop().await;
@@ -386,6 +393,7 @@ fn load_handles(
         database: ports.database(),
         entropy: Arc::clone(&ports.entropy),
         chunks: Arc::clone(&ports.chunks),
+        shards: Arc::clone(&ports.shards),
         peers,
         pauses: paused,
         is_replica_id_confirmed: is_confirmed,

@@ -28,7 +28,7 @@ use crate::ports::entropy::SystemEntropy;
 use crate::ports::link::{Connection, Credentials, DialTarget, LinkError, Network};
 use crate::ports::store::{Committer, Completion, Durability, Store, WriteSet};
 use crate::storage::partition::set_all_synced;
-use crate::storage::{ExpectedIdentity, MemoryChunks, MemoryStore, check_or_create, read};
+use crate::storage::{ExpectedIdentity, MemoryChunks, MemoryShards, MemoryStore, check_or_create, read};
 use crate::supervision::Supervisor;
 use crate::telemetry::tracer::TraceOptions;
 
@@ -80,6 +80,8 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
             Arc::default(),
             Arc::<RuntimeClock>::clone(&clock),
         )),
+        shards: Arc::<MemoryShards>::default(),
+        cold: None,
         clock,
         entropy: Arc::new(SystemEntropy),
         store: Arc::<MemoryStore>::clone(store),

@@ -32,7 +32,7 @@ use crate::node::consumer_metrics::render_consumers;
 use crate::node::encryption::render_encryption;
 use crate::node::erasure_metrics::render_erasures;
 use crate::node::metrics_page::{Page, label};
-use crate::node::object_metrics::render_objects;
+use crate::node::object_metrics::{render_disks, render_objects, render_packs};
 use crate::node::request_metrics::RequestTable;
 use crate::node::wiring::handles::Handles;
 use crate::node::worker_metrics::render_workers;
@@ -146,6 +146,8 @@ impl NodeMetrics {
             &handles.scrub,
             &handles.partitions,
         );
+        render_packs(&mut page, &handles.storage_stats.tally.lock());
+        render_disks(&mut page, &handles.shards.disks());
         render_objects(
             &mut page,
             &handles.chunks,

@@ -7,6 +7,7 @@ mod assemble;
 mod bootstrap;
 #[cfg(test)]
 mod buckets_test;
+mod cold;
 mod configuration;
 mod consumer_metrics;
 #[cfg(test)]
@@ -43,6 +44,8 @@ mod open;
 mod open_files;
 mod options;
 mod otlp;
+#[cfg(test)]
+mod packs_test;
 #[cfg(test)]
 mod partial_test;
 mod peers;

@@ -1,6 +1,7 @@
 //! Metrics for object data.
 
 use crate::model::lifecycle::ExpiredKind;
+use crate::model::storage_report::{DiskReport, StorageTally, TierUsage};
 use crate::model::tick::Tick;
 use crate::node::metrics_page::{Page, label};
 use crate::storage::NodeChunks;
@@ -36,6 +37,8 @@ pub(super) fn render_objects(page: &mut Page, chunks: &NodeChunks, counters: &No
     let expired = expired.map(|(kind, count)| (label("kind", kind.name()), count.get()));
     page.help("Expirations by bucket lifecycle rules, and cleanups of abandoned uploads")
         .counters("lifecycle_expirations", expired);
+    page.help("Object versions whose storage class a lifecycle rule has changed")
+        .counter("lifecycle_transitions", counters.lifecycle_transitions.get());
     let logs = &counters.access_logs;
     page.help("S3 access log records written to their target buckets")
         .counter("access_log_delivered_records", logs.delivered.get());
@@ -48,4 +51,47 @@ pub(super) fn render_objects(page: &mut Page, chunks: &NodeChunks, counters: &No
     let dropped = dropped.map(|(reason, count)| (label("reason", reason), count.get()));
     page.help("S3 access log records that were dropped")
         .counters("access_log_dropped_records", dropped);
+}
+
+/// Renders this node's share of the region's totals. The sum over all nodes is the region's total.
+pub(super) fn render_packs(page: &mut Page, tally: &StorageTally) {
+    let by_tier = |size: fn(TierUsage) -> u64| {
+        tally
+            .usage()
+            .map(move |(tier, usage)| (label("tier", &tier), size(usage)))
+    };
+    page.help("Size of the object data for which this node is responsible, as clients wrote it")
+        .gauges("storage_logical_bytes", by_tier(|usage| usage.logical));
+    page.help("Space that this data takes, including redundancy and garbage")
+        .gauges("storage_physical_bytes", by_tier(|usage| usage.physical));
+    page.help("Object data that is waiting to be packed, or to be moved to another tier or pack")
+        .gauge("storage_pending_bytes", tally.pending_bytes());
+    page.help("Stripes with a missing, corrupt or unreachable shard")
+        .gauge("stripes_degraded", tally.health.degraded);
+    page.help("Stripes that are queued for repair or rebalancing")
+        .gauge("stripes_queued", tally.health.queued);
+    page.help("Unreadable packs with data that has not been recovered from another region")
+        .gauge("packs_lost", tally.health.lost);
+    page.help("Bytes of shards that this node has rebuilt or moved")
+        .counter("shards_repaired_bytes", tally.repaired_bytes);
+    page.help("Reads that reconstructed data from other shards")
+        .counter("stripe_degraded_reads", tally.degraded_reads);
+    page.help("1 if this node's last request to the cold store failed")
+        .gauge("cold_store_failing", u8::from(tally.cold_error.is_some()));
+}
+
+pub(super) fn render_disks(page: &mut Page, disks: &[DiskReport]) {
+    let by_disk = |value: fn(&DiskReport) -> u64| {
+        disks
+            .iter()
+            .map(move |disk| (label("disk", &disk.path), value(disk)))
+    };
+    page.help("Size of the file system of a disk for object data")
+        .gauges("object_disk_size_bytes", by_disk(|disk| disk.total_bytes));
+    page.help("Free space on a disk for object data").gauges(
+        "object_disk_available_bytes",
+        by_disk(|disk| disk.available_bytes),
+    );
+    page.help("1 if a disk for object data has failed or rejects writes")
+        .gauges("object_disk_failed", by_disk(|disk| disk.error.is_some().into()));
 }

@@ -9,7 +9,8 @@ use crate::node::options::NodeOptions;
 use crate::node::start_error::{StartError, with_component};
 use crate::ports::clock::{Clock, SystemClock};
 use crate::storage::{
-    ExpectedIdentity, FileChunks, Identity, RocksConfig, RocksStore, bump_incarnation, check_or_create,
+    DiskError, Disks, ExpectedIdentity, FileChunks, FileShards, Identity, RocksConfig, RocksStore,
+    bump_incarnation, check_or_create,
 };
 
 /// The subdirectory of the data directory for temporary files.
@@ -18,12 +19,17 @@ pub(super) const SCRATCH_DIRECTORY: &str = "backup-scratch";
 pub(super) struct OpenedStore {
     pub(super) store: Arc<RocksStore>,
     pub(super) chunks: Arc<FileChunks>,
+    pub(super) disks: Disks,
+    pub(super) shards: Arc<FileShards>,
     pub(super) identity: Identity,
 }
 
+/// Opens the stores of one engine. `open_disks` runs once the data directory is locked and has been
+/// found to belong to this node.
 pub(super) async fn open_store(
     cluster: &ClusterConfig,
     options: &NodeOptions,
+    open_disks: impl FnOnce() -> Result<Disks, DiskError> + Send + 'static,
     encryption: Option<&Encryption>,
 ) -> Result<OpenedStore, StartError> {
     let config = RocksConfig {
@@ -41,6 +47,7 @@ pub(super) async fn open_store(
         now,
     };
     let (dir, new_incarnation) = (options.data.clone(), options.new_incarnation);
+    let level = cluster.storage.compression_level;
     let cipher = encryption.map(|encryption| Arc::clone(&encryption.cipher));
     // A torn log tail is nearly always an unacknowledged write, but a disk that ignored an fsync
     // looks the same, so a single-node region starts a new incarnation (decision 0008). The
@@ -67,16 +74,24 @@ pub(super) async fn open_store(
         // A crash can leave temporary files. The directory usually does not exist.
         let _ = std::fs::remove_dir_all(dir.join(SCRATCH_DIRECTORY));
         let store = Arc::new(store);
-        let chunks = FileChunks::open(&dir, Arc::<RocksStore>::clone(&store), cipher, Arc::new(clock))?;
+        let disks = open_disks()?;
+        let chunks = FileChunks::open(
+            disks.clone(),
+            Arc::<RocksStore>::clone(&store),
+            cipher.clone(),
+            Arc::new(clock),
+        )?;
         Ok(OpenedStore {
             store,
-            chunks: Arc::new(chunks),
+            chunks: Arc::new(chunks.with_compression(level)),
+            shards: Arc::new(FileShards::open(disks.clone(), cipher)),
+            disks,
             identity,
         })
     });
     let opened = with_component("the store", opened.await)??;
     if let Some(encryption) = encryption {
-        encryption.register(&opened.chunks);
+        encryption.register(&opened.chunks, &opened.shards);
     }
     Ok(opened)
 }

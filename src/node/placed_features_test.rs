@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::api::test_client::send;
 use crate::auth::{self, AuthKey};
 use crate::catalog::iam_values;
+use crate::config::ObjectsOptions;
 use crate::merge::merge_test::CART;
 use crate::model::access::AccessKeyId;
 use crate::node::test_cluster::feeds::Replica;
@@ -306,7 +307,8 @@ async fn handlers_counters_expiration_and_search_work_in_a_placement() {
             de.engine("eu").unwrap(),
             de.now().plus(Duration::from_secs(3 * 86_400)),
         );
-        let lifecycle = wiring::objects::lifecycle(&engine.handles, &engine.coordinator);
+        let lifecycle =
+            wiring::objects::lifecycle(&engine.handles, &engine.coordinator, ObjectsOptions::default());
         let _ = Box::pin(lifecycle.expire_at(engine.handles.namespaces.configured(), later, |_, _| {})).await;
         de.s3("GET /photos/cat", &[], "").await.status == 404
     })

@@ -9,8 +9,10 @@ use crate::node::placements::{ParentEngine, PlacementStorage};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::chunks::ChunkStore;
 use crate::ports::clock::Clock;
+use crate::ports::cold::ColdTier;
 use crate::ports::entropy::Entropy;
 use crate::ports::link::Network;
+use crate::ports::shards::ShardStore;
 use crate::ports::store::{Committer, Store};
 use crate::storage::Database;
 use crate::supervision::Supervisor;
@@ -29,6 +31,10 @@ pub struct NodePorts {
     pub committer: Arc<dyn Committer>,
     /// This node's open store of object data.
     pub chunks: Arc<dyn ChunkStore>,
+    /// This node's open store of erasure-coded shards.
+    pub shards: Arc<dyn ShardStore>,
+    /// The region's cold tier, if it has one.
+    pub cold: Option<ColdTier>,
     /// Transport for connections to and from other nodes.
     pub network: Arc<dyn Network>,
     /// Executor for work that may block on disk I/O.

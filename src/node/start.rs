@@ -13,6 +13,7 @@ use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::node::access::access_rules;
 use crate::node::assemble::{Assembly, NodeHooks};
+use crate::node::cold;
 use crate::node::encryption::Encryption;
 use crate::node::fence::Fence;
 use crate::node::metrics::NodeMetrics;
@@ -23,14 +24,17 @@ use crate::node::ports::NodePorts;
 use crate::node::reloadable_server::ReloadableServer;
 use crate::node::servers::{Listeners, Servers};
 use crate::node::start_error::{StartError, with_component};
-use crate::node::wiring::net::{bind, https_certificate, rebind, watch_threads};
+use crate::node::wiring::net::{bind, https_certificate, rebind, watch_disks, watch_threads};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::{Clock as _, SystemClock};
+use crate::ports::cold::ColdTier;
 use crate::ports::entropy::SystemEntropy;
 use crate::ports::error_chain;
 use crate::ports::link::Network as _;
 use crate::ports::store::{Store, StoreError};
-use crate::storage::{CommitterThread, FileChunks, Identity, RocksStore, permissions, read as read_identity};
+use crate::storage::{
+    CommitterThread, Disks, FileChunks, FileShards, Identity, RocksStore, permissions, read as read_identity,
+};
 use crate::supervision::Supervisor;
 use crate::transport::QuicNetwork;
 use crate::transport::certificates::HttpsCertificate;
@@ -48,6 +52,9 @@ struct NodeResources {
     is_replica_id_confirmed: bool,
     store: Arc<RocksStore>,
     chunks: Arc<FileChunks>,
+    shards: Arc<FileShards>,
+    disks: Disks,
+    cold: Option<ColdTier>,
     placements: Arc<DiskStorage>,
     encryption: Option<Arc<Encryption>>,
     identity: Identity,
@@ -87,6 +94,7 @@ impl Node {
     /// `configuration` reports the active configuration and receives reload requests, which the
     /// caller must apply with [`Self::reload`]. On error, the ports are released and all supervised
     /// activities are canceled.
+    #[expect(clippy::too_many_lines, reason = "the startup order reads best as one list")]
     pub async fn start(
         cluster: &ClusterConfig,
         options: NodeOptions,
@@ -112,10 +120,21 @@ impl Node {
         let limits = listeners.limits(cluster, options.nodes_in_process);
         permissions::restrict(&options.data);
         let encryption = Encryption::start(cluster, &options, &storage).await?;
-        let opened = open_store(cluster, &options, encryption.as_deref()).await?;
+        let (data, reserve, configured) = (
+            options.data.clone(),
+            cluster.storage.disk_reserve_bytes,
+            node.disks.clone(),
+        );
+        let open_disks = move || {
+            let disks = Disks::new(&data, reserve);
+            disks.configure(&configured).map(|()| disks)
+        };
+        let opened = open_store(cluster, &options, open_disks, encryption.as_deref()).await?;
+        watch_disks(&opened.disks, &storage);
 
         let metrics = Arc::new(NodeMetrics::default());
         let store: Arc<dyn Store> = Arc::<RocksStore>::clone(&opened.store);
+        let cold = cold::open(cluster, &options, &[Arc::clone(&store)]).await?;
         let committer = CommitterThread::start(store, Arc::<NodeMetrics>::clone(&metrics));
         let committer = Arc::new(with_component("the committer", committer)?);
         let audit = Arc::new(with_component(
@@ -124,7 +143,11 @@ impl Node {
         )?);
         watch_threads(&committer, &opened.chunks, &audit, &storage);
         let resources = NodeResources {
-            placements: Arc::new(DiskStorage::new(&options, encryption.clone())),
+            placements: Arc::new(DiskStorage::new(
+                &options,
+                opened.disks.clone(),
+                encryption.clone(),
+            )),
             encryption,
             options,
             supervisor,
@@ -132,6 +155,9 @@ impl Node {
             is_replica_id_confirmed: false,
             store: opened.store,
             chunks: opened.chunks,
+            shards: opened.shards,
+            disks: opened.disks,
+            cold,
             identity: opened.identity,
             committer,
             metrics,
@@ -164,6 +190,7 @@ impl Node {
     /// configuration.
     pub async fn reload(&mut self, cluster: &ClusterConfig) -> Result<(), StartError> {
         let access = access_rules(cluster, &self.resources.options, self.http_address)?;
+        self.reload_storage(cluster).await?;
         let deadline = tokio::time::Instant::now() + self.grace;
         self.server.close(deadline).await;
         if let Some(components) = self.components.take() {
@@ -189,6 +216,28 @@ impl Node {
             .set_limits(cluster, self.resources.options.nodes_in_process);
         self.drain = cluster.http.drain;
         self.grace = cluster.http.shutdown_grace;
+        Ok(())
+    }
+
+    /// Applies the disks and the cold tier of a new configuration. Changes nothing on error.
+    async fn reload_storage(&mut self, cluster: &ClusterConfig) -> Result<(), StartError> {
+        let resources = &mut self.resources;
+        let mut stores: Vec<Arc<dyn Store>> = vec![Arc::<RocksStore>::clone(&resources.store)];
+        let engines = self
+            .components
+            .iter()
+            .flat_map(|running| running.assembly.handles().engines.running());
+        stores.extend(engines.map(|engine| Arc::clone(&engine.handles.database.store)));
+        let cold = cold::open(cluster, &resources.options, &stores).await?;
+        let (disks, configured) = (
+            resources.disks.clone(),
+            cluster.node(&resources.options.node)?.1.disks.clone(),
+        );
+        with_component(
+            "the disks",
+            tokio::task::spawn_blocking(move || disks.configure(&configured)).await,
+        )??;
+        resources.cold = cold;
         Ok(())
     }
 
@@ -292,6 +341,8 @@ impl NodeResources {
             // Chunks need no fence, because late writes by the old components cannot interfere with
             // the new components.
             chunks: Arc::<FileChunks>::clone(&self.chunks),
+            shards: Arc::<FileShards>::clone(&self.shards),
+            cold: self.cold.clone(),
             network: Arc::<QuicNetwork>::clone(&network),
             blocking: BlockingWork::Threads,
             raft_entries_kept: limits::RAFT_ENTRIES_RETAINED,

@@ -7,11 +7,12 @@ use crate::auth::AuthKeyError;
 use crate::config::{ConfigError, HostPort};
 use crate::model::ids::{NodeId, RegionId};
 use crate::node::encryption::KeyError;
+use crate::ports::cold::ColdError;
 use crate::ports::error_chain;
 use crate::ports::store::StoreError;
 use crate::region::bootstrap::BootstrapRegionError;
-use crate::storage::IdentityError;
 use crate::storage::partition::{ReadError, SnapshotError};
+use crate::storage::{DiskError, IdentityError};
 use crate::transport::BindError;
 use crate::transport::certificates::CertificateError;
 
@@ -32,6 +33,15 @@ pub enum StartError {
     Encryption(#[from] KeyError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Disks(#[from] DiskError),
+    #[error("the settings in [region.cold] do not work: check the target, the credentials and the key")]
+    ColdTier(#[from] ColdError),
+    #[error(
+        "[region.cold] is missing, but the cold tier still has data: restore the table with `drain = \
+         true`, and remove it once `atoll storage status` shows that the tier is empty"
+    )]
+    ColdTierInUse,
     #[error("failed to read the data directory")]
     Read(#[from] ReadError),
     /// The region was bootstrapped without this node or with a different configuration.

@@ -8,6 +8,7 @@
 //! - Logs have no gaps.
 //! - Idempotency records match their counts and have expiry entries.
 //! - Chunks are intact and at their indexed locations.
+//! - The shards that the pack catalog assigns to the node are intact.
 //!
 //! Also reports missing and unreferenced chunks.
 
@@ -25,15 +26,15 @@ use crate::model::placement::CopyId;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::rows::{Row, Summary, TombstoneTally, chunks_of};
 use crate::model::usage::{Growth, NamespaceUsage, UsageChanges};
-use crate::node::placements::PLACEMENTS_DIRECTORY;
 use crate::objects::GC_PASSES_PER_GRACE_PERIOD;
 use crate::ports::clock::{Clock as _, SystemClock};
 use crate::ports::store::{Family, Store, StoreError};
 use crate::storage::partition::{
-    LoadError, PurgeEntries, SearchIndex, SnapshotError, StoredRows, finish_drops, load,
+    LoadError, PurgeEntries, ReadError, SearchIndex, SnapshotError, StoredRows, finish_drops, load,
 };
 use crate::storage::{
-    Cipher, Identity, IdentityError, RocksConfig, RocksStore, VerifiedChunks, read, verify_chunks,
+    Cipher, DiskError, Disks, FileShards, Identity, IdentityError, PLACEMENTS_DIRECTORY, RocksConfig,
+    RocksStore, VerifiedChunks, read, verify_chunks,
 };
 use crate::wire::codec::DecodeError;
 use crate::wire::idempotency::{decode_record, decode_tally};
@@ -88,6 +89,10 @@ pub enum VerifyError {
     Load(PartitionId, #[source] LoadError),
     #[error("failed to list {0}")]
     Placements(PathBuf, #[source] std::io::Error),
+    #[error(transparent)]
+    Disks(#[from] DiskError),
+    #[error("failed to read the pack catalog")]
+    Catalog(#[from] ReadError),
     /// An interrupted replica drop cannot be completed.
     #[error(transparent)]
     Drop(#[from] SnapshotError),
@@ -138,10 +143,26 @@ pub fn verify(
     // and one for it to finish.
     let unused_for = garbage_grace + garbage_grace / GC_PASSES_PER_GRACE_PERIOD * 2;
     let now = SystemClock::default().now();
-    report.chunks = verify_chunks(dir, &store, cipher, unused_for, now, |finding| {
+    let disks = disks_of(dir)?;
+    report.chunks = verify_chunks(&disks, &store, cipher.clone(), unused_for, now, |finding| {
         report.add_finding(finding);
     })?;
+    for finding in FileShards::open(disks, cipher).verify(store.as_ref(), identity.node)? {
+        report.add_finding(finding.to_string());
+    }
     Ok(report)
+}
+
+/// Returns the disks of the engine in `dir`, which is a data directory or a copy of a placement.
+fn disks_of(dir: &Path) -> Result<Disks, DiskError> {
+    let copy = dir.file_name().and_then(|name| CopyId::parse(name.to_str()?));
+    let parent = dir
+        .parent()
+        .filter(|parent| parent.ends_with(PLACEMENTS_DIRECTORY));
+    match copy.zip(parent.and_then(Path::parent)) {
+        Some((copy, data)) => Ok(Disks::of_stopped_node(data)?.for_placement(copy)),
+        None => Disks::of_stopped_node(dir),
+    }
 }
 
 /// Returns the copies of placements in a data directory. Each can be passed to [`verify`].

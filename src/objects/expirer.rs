@@ -1,4 +1,5 @@
-//! The reads and writes with which a lifecycle scan expires object versions and uploads.
+//! The reads and writes with which a lifecycle scan expires and transitions object versions, and
+//! expires uploads.
 //!
 //! A client may overwrite an object between the scan and the expiration, even with identical data.
 //! The expiration therefore carries the scanned timestamp and has no effect if the timestamp has
@@ -15,7 +16,7 @@ use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
 use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace};
-use crate::model::lifecycle::{Candidate, ExpiredKind, Rule};
+use crate::model::lifecycle::{Candidate, ExpiredKind, Rule, TransitionMinimum};
 use crate::model::limits;
 use crate::model::notification::{Cause, EventType, Notification};
 use crate::model::object::upload_part;
@@ -26,7 +27,9 @@ use crate::model::request::{
     Action, Operation, Origin, Precondition, Query, Request, Transaction, WriteRequest,
 };
 use crate::model::results::QueryResult;
+use crate::model::rows::ObjectSummary;
 use crate::model::session::{Consistency, SessionToken};
+use crate::model::storage_class::{ObjectStorage, StorageClass};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
@@ -43,12 +46,19 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT
 #[derive(Clone, Copy)]
 pub(super) struct ExpiryContext<'a> {
     pub(super) rules: &'a [Rule],
+    pub(super) minimum: TransitionMinimum,
     /// The bucket settings that contain the lifecycle rules. `None` if the bucket was deleted.
     pub(super) settings: Option<&'a Bucket>,
     /// Whether the page reflects the writes of all regions, including changed tags and restored
     /// versions.
     pub(super) is_up_to_date: bool,
     pub(super) now: WallTime,
+}
+
+impl ExpiryContext<'_> {
+    pub(super) fn transition(&self, candidate: &Candidate<'_>) -> Option<StorageClass> {
+        candidate.transition(self.rules, self.minimum, self.now)
+    }
 }
 
 /// Executes the requests of lifecycle scans.
@@ -124,19 +134,7 @@ impl Expirer {
             return Ok(None);
         }
         if depends_on_tags {
-            let query = ObjectQuery::Version {
-                bucket: bucket.clone(),
-                key: key.clone(),
-                id: Some(version.id.clone()),
-            };
-            let query = Action::Read(Query::Objects(query));
-            let QueryResult::Object(found) = self
-                .execute_locally(bucket, Consistency::Strong, query, None)
-                .await?
-            else {
-                return Err(RegionError::unexpected());
-            };
-            let tags = found.map(|found| found.tags).unwrap_or_default();
+            let tags = self.read_tags(bucket, &key, version).await?;
             let candidate = Candidate {
                 tags: Some(&tags),
                 ..candidate
@@ -157,6 +155,63 @@ impl Expirer {
             .execute_write(bucket, Consistency::Strong, key, expire, expiry)
             .await?;
         Ok(has_expired.then(|| candidate.kind()))
+    }
+
+    async fn read_tags(
+        &self,
+        bucket: &Namespace,
+        key: &Key,
+        version: &ObjectSummary,
+    ) -> Result<Vec<(String, String)>, RegionError> {
+        let query = ObjectQuery::Version {
+            bucket: bucket.clone(),
+            key: key.clone(),
+            id: Some(version.id.clone()),
+        };
+        let query = Action::Read(Query::Objects(query));
+        match self
+            .execute_locally(bucket, Consistency::Strong, query, None)
+            .await?
+        {
+            QueryResult::Object(found) => Ok(found.map(|found| found.tags).unwrap_or_default()),
+            _ => Err(RegionError::unexpected()),
+        }
+    }
+
+    /// Changes the storage class of a version if a rule requires that. Returns whether it did.
+    pub(super) async fn transition_version(
+        &self,
+        bucket: &Namespace,
+        candidate: Candidate<'_>,
+        expiry: ExpiryContext<'_>,
+    ) -> Result<bool, RegionError> {
+        let (version, Ok(key)) = (candidate.version, Key::new(candidate.key)) else {
+            return Ok(false);
+        };
+        let with_tags = |tags: &[(String, String)]| {
+            expiry.transition(&Candidate {
+                tags: Some(tags),
+                ..candidate
+            })
+        };
+        let mut class = with_tags(&[]);
+        // An unreachable region may have removed a tag, or made an old version current again.
+        if !expiry.is_up_to_date {
+            class = class.filter(|_| candidate.noncurrent_since.is_none());
+        } else if class != expiry.transition(&candidate) {
+            class = with_tags(&self.read_tags(bucket, &key, version).await?);
+        }
+        let Some(class) = class else { return Ok(false) };
+        let transition = Operation::SetObjectStorage {
+            id: version.id.clone(),
+            timestamp: version.version,
+            storage: ObjectStorage {
+                class,
+                ..version.storage
+            },
+        };
+        self.execute_write(bucket, Consistency::Strong, key, transition, expiry)
+            .await
     }
 
     /// Removes an upload and its parts. Returns `Some` if the upload was still in progress, and
@@ -210,11 +265,16 @@ impl Expirer {
         expiry: ExpiryContext<'_>,
     ) -> Result<bool, RegionError> {
         let mut write = WriteRequest::new(bucket.clone(), key, Precondition::None, operation);
-        if let (Operation::ExpireVersion { .. }, Some(settings)) = (&write.operation, expiry.settings) {
-            for event in [
+        let events: &[EventType] = match write.operation {
+            Operation::ExpireVersion { .. } => &[
                 EventType::ExpirationDelete,
                 EventType::ExpirationDeleteMarkerCreated,
-            ] {
+            ],
+            Operation::SetObjectStorage { .. } => &[EventType::Transition],
+            _ => &[],
+        };
+        if let Some(settings) = expiry.settings {
+            for &event in events {
                 write.notifications.extend(Notification::matching(
                     settings,
                     &write.key,

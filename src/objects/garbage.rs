@@ -17,7 +17,6 @@ use crate::storage::NodeChunks;
 use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
-use crate::wire::consumer::ConsumerId;
 
 /// Number of garbage collection passes per grace period. An unreferenced chunk is removed within
 /// two passes after its grace period ends. A pass takes a few microseconds per chunk.
@@ -25,8 +24,6 @@ pub(crate) const GC_PASSES_PER_GRACE_PERIOD: u32 = 8;
 /// Maximum delay before the first pass, so that a node that restarts frequently still collects
 /// garbage.
 const FIRST_PASS_DELAY_MAX: Duration = Duration::from_secs(300);
-/// Maximum time for which a stalled backup keeps unreferenced chunks on disk.
-const BACKUP_HOLD_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Removes chunks that have been unreferenced for the grace period.
 pub(crate) struct GarbageCollector {
@@ -41,17 +38,6 @@ pub(crate) struct GarbageCollector {
 }
 
 impl GarbageCollector {
-    /// Returns the grace period, extended to cover the log entries that backups have not archived.
-    fn grace_at(&self, now: WallTime) -> Duration {
-        let consumers = self.consumers.all().unwrap_or_default();
-        let backups = consumers
-            .iter()
-            .filter(|consumer| matches!(consumer.id, ConsumerId::Backup(_)));
-        let delays = backups
-            .map(|backup| Duration::from_millis(now.millis_since(backup.updated_at)).min(BACKUP_HOLD_MAX));
-        delays.fold(self.grace, Ord::max)
-    }
-
     pub(crate) fn start(self, supervisor: &Supervisor) {
         let interval = self.grace / GC_PASSES_PER_GRACE_PERIOD;
         let schedule = Schedule::every(interval).first_after(interval.min(FIRST_PASS_DELAY_MAX));
@@ -85,7 +71,8 @@ impl GarbageCollector {
         loop {
             on_progress(scanned, total);
             let started_at = Instant::now();
-            let (mut garbage, next) = self.chunks.garbage_after(after, self.grace_at(now), now).await?;
+            let grace = self.consumers.extend_for_backups(self.grace, now);
+            let (mut garbage, next) = self.chunks.garbage_after(after, grace, now).await?;
             if !garbage.is_empty() {
                 let ids: Vec<ChunkId> = garbage.iter().map(|garbage| garbage.id).collect();
                 let needed_by_peers = self.replicator.missing_on_other_nodes(&ids).await;

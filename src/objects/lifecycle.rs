@@ -1,4 +1,4 @@
-//! Periodic expiration of objects, noncurrent versions and incomplete uploads according to
+//! Periodic expiration and transition of object versions, and expiration of uploads, according to
 //! [lifecycle rules](crate::model::lifecycle).
 //!
 //! Objects are expired by the bucket's home region, and uploads by the region that stores their
@@ -14,12 +14,16 @@ use tokio::time::Instant;
 
 use crate::admission::Admissions;
 use crate::catalog::namespaces::NamespaceCatalog;
-use crate::model::bucket::{self, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning};
+use crate::config::ObjectsOptions;
+use crate::model::bucket::{
+    self, Bucket, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
+};
 use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::Namespace;
 use crate::model::lifecycle::{
-    Candidate, ExpiredKind, Rule, VersionScanState, common_rule_prefix, is_upload_expired,
+    Candidate, Day, ExpiredKind, Rule, TransitionMinimum, VersionScanState, common_rule_prefix,
+    is_upload_expired,
 };
 use crate::model::limits;
 use crate::model::partition_set::PartitionSet;
@@ -90,6 +94,7 @@ pub(crate) struct Lifecycle {
     pub(crate) counters: Arc<NodeCounters>,
     pub(crate) expirer: Expirer,
     pub(crate) parse_rules: ParseRules,
+    pub(crate) options: ObjectsOptions,
 }
 
 impl Lifecycle {
@@ -156,6 +161,22 @@ impl Lifecycle {
         last_error.map(external).map_or(Ok(()), Err)
     }
 
+    fn rules(&self, settings: &Bucket) -> Result<(Vec<Rule>, TransitionMinimum), RegionError> {
+        let document = settings.documents.get(bucket::LIFECYCLE);
+        let rules = document.map_or(Some(Vec::new()), |document| (self.parse_rules)(document));
+        let mut rules =
+            rules.ok_or_else(|| RegionError::Internal("failed to parse the lifecycle rules".to_owned()))?;
+        for rule in &mut rules {
+            rule.day = Day(self.options.lifecycle_day);
+        }
+        let size = settings.documents.get(bucket::TRANSITION_SIZE);
+        let minimum = TransitionMinimum {
+            bytes: self.options.transition_min_bytes,
+            exempts_archives: size.is_some_and(|size| size == "varies_by_storage_class"),
+        };
+        Ok((rules, minimum))
+    }
+
     /// Applies lifecycle rules to the next page of a bucket's listing. Covers only the partitions
     /// that this node leads. Returns whether more pages remain.
     async fn scan_next_page(&self, walk: &mut Walk, now: WallTime) -> Result<bool, RegionError> {
@@ -172,13 +193,7 @@ impl Lifecycle {
             return Ok(false);
         }
         let settings = config.bucket.clone().unwrap_or_default();
-        let rules = match settings.documents.get(bucket::LIFECYCLE) {
-            Some(rules) => {
-                let unreadable = || RegionError::Internal("failed to parse the lifecycle rules".to_owned());
-                (self.parse_rules)(rules).ok_or_else(unreadable)?
-            }
-            None => Vec::new(),
-        };
+        let (rules, minimum) = self.rules(&settings)?;
         let prefix = common_rule_prefix(&rules);
         let listing = walk.listing(settings.versioning, prefix);
         let query = Action::Read(Query::Objects(ObjectQuery::Listing(listing)));
@@ -196,6 +211,7 @@ impl Lifecycle {
         };
         let expiry = ExpiryContext {
             rules: &rules,
+            minimum,
             settings: config.bucket.as_deref(),
             is_up_to_date,
             now,
@@ -209,6 +225,24 @@ impl Lifecycle {
         walk.is_at_objects |= page.next.is_none();
         walk.after = page.next;
         Ok(has_more)
+    }
+
+    /// Expires a version, or else transitions it. A locked version, for example, is not expired.
+    async fn apply_rules(
+        &self,
+        bucket: &Namespace,
+        candidate: Candidate<'_>,
+        expiry: ExpiryContext<'_>,
+    ) -> Result<Option<ExpiredKind>, RegionError> {
+        if candidate.is_expired(expiry.rules, expiry.now)
+            && let expired @ Some(_) = self.expirer.expire_version(bucket, candidate, expiry).await?
+        {
+            return Ok(expired);
+        }
+        if self.expirer.transition_version(bucket, candidate, expiry).await? {
+            self.counters.lifecycle_transitions.increment();
+        }
+        Ok(None)
     }
 
     async fn expire_page(
@@ -225,15 +259,15 @@ impl Lifecycle {
                     let next = page.entries.get(index + 1);
                     let has_older = next.is_some_and(|next| next.position.name == key);
                     let candidate = Candidate::next(&mut walk.previous, key, summary, has_older);
-                    if candidate.is_expired(expiry.rules, expiry.now) {
-                        expiring.push(
-                            self.expirer
-                                .expire_version(&walk.bucket, candidate, expiry)
-                                .boxed(),
-                        );
+                    if candidate.is_expired(expiry.rules, expiry.now)
+                        || expiry.transition(&candidate).is_some()
+                    {
+                        expiring.push(self.apply_rules(&walk.bucket, candidate, expiry).boxed());
                     }
                 }
-                ListedObject::Upload { initiated: started } => {
+                ListedObject::Upload {
+                    initiated: started, ..
+                } => {
                     let is_expired = |started: &Version| {
                         is_upload_expired(expiry.rules, key, started.hlc.wall(), expiry.now)
                     };

@@ -177,7 +177,7 @@ impl MissingObjects {
             QueryResult::Object(None) => return Ok(None),
             _ => return Err(RegionError::unexpected()),
         };
-        let mut unreachable = self.find_missing(&view.version.chunks()).await;
+        let mut unreachable = self.find_missing(&view.version.chunks()).await?;
         if let ObjectBytes::Manifests(manifests) = &view.version.bytes {
             let partition = partition_of(bucket, &key, self.0.identity.partitions);
             for manifest in manifests {
@@ -186,7 +186,7 @@ impl MissingObjects {
                 }
                 let listed = self.0.replicas.read_manifest(partition, manifest.id).await?;
                 let listed: Vec<ChunkId> = listed.iter().map(|chunk| chunk.id).collect();
-                unreachable = self.find_missing(&listed).await;
+                unreachable = self.find_missing(&listed).await?;
             }
         }
         Ok(unreachable.map(|unreachable| MissingObject {
@@ -199,11 +199,12 @@ impl MissingObjects {
         }))
     }
 
-    /// Returns `None` if each chunk is on some node, and otherwise the nodes that did not respond.
-    async fn find_missing(&self, chunks: &[ChunkId]) -> Option<BTreeSet<NodeId>> {
+    /// Returns `None` if each chunk is on some node or in a readable pack, and otherwise the nodes
+    /// that did not respond. Fails if the result depends on an unavailable cold store.
+    async fn find_missing(&self, chunks: &[ChunkId]) -> Result<Option<BTreeSet<NodeId>>, RegionError> {
         let local = self.0.identity.node;
         for page in chunks.chunks(limits::CHUNK_PAGE_MAX) {
-            let (mut missing, mut unreachable) = (page.iter().copied().collect(), BTreeSet::new());
+            let (mut missing, mut unreachable) = (BTreeSet::from_iter(page.iter().copied()), BTreeSet::new());
             unreachable.extend(
                 self.probe(&[(local, Some(ChunkSource::Node(local)))], &mut missing)
                     .await,
@@ -211,14 +212,23 @@ impl MissingObjects {
             if missing.is_empty() {
                 continue;
             }
+            let ids: Vec<ChunkId> = missing.iter().copied().collect();
+            let packed = self
+                .0
+                .records
+                .replicator
+                .probe_chunks(&ChunkSource::Packs, &ids)
+                .await;
+            let mut is_packed = packed.iter().flatten();
+            missing.retain(|_| is_packed.next() != Some(&true));
             for region in self.0.records.replicator.all_sources() {
                 unreachable.extend(self.probe(&region, &mut missing).await);
             }
             if !missing.is_empty() {
-                return Some(unreachable);
+                return packed.map(|_| Some(unreachable));
             }
         }
-        None
+        Ok(None)
     }
 
     /// Removes the chunks that any of `nodes` has from `missing`. If some chunks remain, returns the

@@ -131,11 +131,14 @@ impl ChunkPuller {
         match new_references {
             None => {}
             Some(NewReferences::Unknown) => self.chunks.backlog().start_scan(),
-            Some(NewReferences::Chunks(chunks)) => {
-                let missing = self.chunks.missing(chunks).await?;
-                let missing = missing.into_values().flatten();
-                self.chunks.backlog().insert(missing, self.clock.tick());
-            }
+            Some(NewReferences::Chunks(chunks)) => match self.chunks.with_listed(chunks).await? {
+                Some(chunks) => {
+                    let missing = self.chunks.missing(chunks).await?;
+                    let missing = missing.into_values().flatten();
+                    self.chunks.backlog().insert(missing, self.clock.tick());
+                }
+                None => self.chunks.backlog().start_scan(),
+            },
         }
         let failed = if is_writable { self.pull_due().await? } else { None };
         let after = self.chunks.backlog().scan_cursor(self.clock.tick());

@@ -177,7 +177,11 @@ impl ObjectReader {
             .check_available(partition, later.boxed(), admission)
             .await?;
         let (replicas, admission, mut previous) = (Arc::clone(replicas), admission.clone(), None);
+        let is_tiered_by_access = version.storage().class.tier().is_none();
         let read = pieces.map(move |piece| {
+            if let (true, Ok((chunk, _))) = (is_tiered_by_access, &piece) {
+                replicas.record_access(&chunk.id);
+            }
             let (finished, next) = oneshot::channel();
             let mut permits = ChunkPermits {
                 admission: admission.clone(),

@@ -1,7 +1,7 @@
 //! Locates, fetches and copies the chunks of existing objects for client requests.
 //!
 //! If a chunk is missing locally, concurrent readers share a single fetch from another node. The
-//! fetched chunk is stored if this node has a replica of the partition.
+//! fetched chunk is stored if this node has a replica of the partition and no pack supplied it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,6 +23,7 @@ use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion};
+use crate::packs::PackReader;
 use crate::topology::group_table::GroupTable;
 use crate::wire::manifest;
 
@@ -33,11 +34,13 @@ const REGION_TIMEOUT: Duration = Duration::from_millis(500);
 /// is assumed not to have the chunks.
 const CLUSTER_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 
-fn chunks_unavailable() -> RegionError {
-    RegionError::unavailable(
-        "the object data has not arrived in this region yet, and no reachable node has it: try \
-         again later, or read from the region where the object was written",
-    )
+async fn chunk_unavailable(packs: &PackReader, id: ChunkId) -> RegionError {
+    packs.explain_failure(id).await.unwrap_or_else(|| {
+        RegionError::unavailable(
+            "the object data has not arrived in this region yet, and no reachable node has it: try \
+             again later, or read from the region where the object was written",
+        )
+    })
 }
 
 type Fetch = BoxFuture<'static, Result<Bytes, RegionError>>;
@@ -71,6 +74,11 @@ impl ChunkReplicas {
     /// Reads a chunk from this node. Returns `None` if the chunk is missing or unreadable.
     pub(super) async fn read_local(&self, id: ChunkId) -> Option<Bytes> {
         self.local_chunks.read_local_chunk(id).await
+    }
+
+    /// Records a read of an `INTELLIGENT_TIERING` object's chunk.
+    pub(super) fn record_access(&self, id: &ChunkId) {
+        self.local_chunks.packs.record_access(id);
     }
 
     /// Reads a chunk locally, or fetches it from another node.
@@ -131,6 +139,13 @@ impl ChunkReplicas {
             let mut missing = page.into_iter().collect::<Result<BTreeSet<_>, _>>()?;
             let local = vec![ChunkSource::Node(self.node)];
             self.remove_available(local, &mut missing).await;
+            if !missing.is_empty() && self.local_chunks.chunks.has_packs() {
+                let _ = timeout(
+                    REGION_TIMEOUT,
+                    self.remove_available(vec![ChunkSource::Packs], &mut missing),
+                )
+                .await;
+            }
             for (includes_other_regions, limit) in [(false, REGION_TIMEOUT), (true, CLUSTER_TIMEOUT)] {
                 if !missing.is_empty() {
                     let _permit = admission.acquire(Queue::ForwardedRequests).await;
@@ -138,8 +153,8 @@ impl ChunkReplicas {
                     let _ = timeout(limit, self.remove_available(sources, &mut missing)).await;
                 }
             }
-            if !missing.is_empty() {
-                return Err(chunks_unavailable());
+            if let Some(id) = missing.first() {
+                return Err(chunk_unavailable(&self.local_chunks.packs, *id).await);
             }
         }
         Ok(())
@@ -196,7 +211,7 @@ impl ChunkReplicas {
     }
 
     /// Ensures that a majority of the nodes in `holders` stores each chunk in `needed`. Copies only
-    /// the chunks that are on too few nodes.
+    /// the chunks that are on too few nodes and in no pack.
     pub(super) async fn replicate_to_majority(
         &self,
         partition: PartitionId,
@@ -221,8 +236,11 @@ impl ChunkReplicas {
             }
             drop(queries);
             let missing = ids.iter().zip(replicas).filter(|(_, count)| *count < majority);
+            let mut missing: Vec<ChunkId> = missing.map(|(id, _)| *id).collect();
+            Box::pin(self.local_chunks.packs.retain_unpacked(&mut missing)).await?;
             let copying: Vec<_> = missing
-                .map(|(id, _)| self.copy(partition, holders, *id, admission))
+                .iter()
+                .map(|id| self.copy(partition, holders, *id, admission))
                 .collect();
             let mut copying = stream::iter(copying).buffer_unordered(limits::UPLOAD_CHUNKS_MAX);
             while let Some(copied) = copying.next().await {
@@ -257,6 +275,9 @@ async fn fetch_from_peers(
     partition: PartitionId,
     id: ChunkId,
 ) -> Result<Bytes, RegionError> {
+    if let Some(chunk) = Box::pin(local_chunks.packs.read_striped(id)).await {
+        return Ok(chunk.bytes().clone());
+    }
     for source in replicator.chunk_sources(partition, true) {
         let chunk = match replicator.get_chunks(&source, &[id]).await {
             Ok(chunks) => chunks.into_iter().next().flatten(),
@@ -267,11 +288,12 @@ async fn fetch_from_peers(
         };
         let Some(chunk) = chunk else { continue };
         if groups.holds(partition)
+            && !matches!(source, ChunkSource::Packs)
             && let Err(error) = local_chunks.store_local_chunk(chunk.clone()).await
         {
             tracing::debug!(%partition, %error, "failed to store a chunk fetched for a read");
         }
         return Ok(chunk.bytes().clone());
     }
-    Err(chunks_unavailable())
+    Err(chunk_unavailable(&local_chunks.packs, id).await)
 }

@@ -118,10 +118,10 @@ impl Sweeper {
         }
     }
 
-    /// Returns the owners that have chunks on this node.
+    /// Returns the owners that have chunks on this node or in the region's packs.
     pub(crate) async fn owners(&self) -> Result<BTreeSet<ChunkOwner>, ChunkError> {
         let (mut owners, mut after) = (BTreeSet::new(), None);
-        while let Some(first) = self.chunks.stored().list(after).await?.ids.first() {
+        while let Some(first) = self.chunks.list_with_packs(after).await?.ids.first() {
             owners.insert(first.owner());
             after = Some(ChunkId::upper_bound(first.owner()));
         }

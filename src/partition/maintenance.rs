@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use crate::model::entry::{AgedOutcome, ResyncStep};
 use crate::model::hlc::WallTime;
 use crate::model::ids::Namespace;
+use crate::model::pack::PackChange;
 use crate::model::partition::PartitionState;
 use crate::model::region_list::MemberState;
 use crate::model::repair::{Repair, RowRepair};
@@ -44,6 +45,8 @@ pub enum Maintenance {
     Repair(Vec<Repair>),
     /// Performs one step of building or removing a bucket's search index on this node.
     SearchIndex { bucket: Namespace, is_enabled: bool },
+    /// Changes the pack catalog. Sent only to the system partition.
+    ChangePack(Box<PackChange>),
 }
 
 impl Maintenance {
@@ -73,6 +76,7 @@ impl Maintenance {
             }
             Self::PurgeOutcomes(aged) => builder.purge_outcomes(aged)?,
             Self::Adopt(rows, _) | Self::AdoptLocally(rows, _) => builder.adopt(rows)?,
+            Self::ChangePack(change) => builder.change_pack(change)?,
             Self::Repair(repairs) => builder.repair(repairs)?,
             // The replica may have been dropped while the step was queued.
             Self::SearchIndex { .. } if !engine.is_complete => {}

@@ -12,6 +12,7 @@ use crate::model::partitioning::partition_of;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::results::{ListedObject, ObjectEntry, ObjectPage, QueryResult, UploadPartView, UploadView};
 use crate::model::rows::{ObjectSummary, Row, Summary};
+use crate::model::storage_class::StorageClass;
 use crate::model::workspace::RowSource as _;
 use crate::partition::reading::PartitionFilter;
 use crate::partition::search::Searcher;
@@ -66,7 +67,16 @@ pub(crate) fn read(
                 filter,
                 listing,
             };
-            QueryResult::Objects(lister.page()?)
+            let mut page = lister.page()?;
+            for entry in &mut page.entries {
+                if let ListedObject::Version { summary, .. } = &mut entry.item
+                    && let Ok(key) = Key::new(&entry.position.name)
+                {
+                    let record = RecordId::new(listing.bucket.clone(), RecordType::Object, key);
+                    summary.storage = ObjectReader::new(&rows_of(&record), &record).storage(summary)?;
+                }
+            }
+            QueryResult::Objects(page)
         }
     })
 }
@@ -236,7 +246,10 @@ impl Lister<'_> {
                             summary,
                             is_current: true,
                         },
-                        _ => ListedObject::Upload { initiated: None },
+                        _ => ListedObject::Upload {
+                            initiated: None,
+                            class: StorageClass::Standard,
+                        },
                     },
                 });
                 Ok(ControlFlow::Continue(()))
@@ -344,15 +357,19 @@ impl Lister<'_> {
         {
             let (upload, number) = parse_upload_part(&part).unwrap_or((part.as_str(), 0));
             let initiated = match &row {
-                Row::Upload(row) if number == 0 => row.visible().map(|visible| visible.version()),
+                Row::Upload(row) if number == 0 => row.visible(),
                 _ => None,
             };
+            let class = initiated
+                .map(|head| head.value.storage().class)
+                .unwrap_or_default();
+            let initiated = initiated.map(|head| head.version());
             entries.push(ObjectEntry {
                 position: ObjectPosition {
                     name: record.key.to_string(),
                     id: Some(upload.to_owned()),
                 },
-                item: ListedObject::Upload { initiated },
+                item: ListedObject::Upload { initiated, class },
             });
             skip_past = upload_upper_bound(upload);
             if skip_past.is_none() {

@@ -332,7 +332,9 @@ fn an_upload_is_listed_once_with_its_parts_in_pages() {
     for limit in 1..4 {
         let uploads = node.list(&listing(ObjectListingKind::Uploads, limit), true);
         let visible = uploads.iter().map(|entry| match &entry.item {
-            ListedObject::Upload { initiated: started } => (entry.position.id.as_deref().unwrap(), *started),
+            ListedObject::Upload {
+                initiated: started, ..
+            } => (entry.position.id.as_deref().unwrap(), *started),
             other => panic!("{other:?} is not an upload"),
         });
         assert!(visible.eq([("u1", Some(started)), ("u2", None)]), "{uploads:?}");

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::object::ChunkId;
 use crate::ports::store::StoreError;
+use crate::wire::chunks::ChunkSize;
 
 /// Error from a chunk store operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,11 +47,28 @@ pub struct ChunkPage {
     pub next: Option<ChunkId>,
 }
 
+/// The index entry of a chunk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChunkInfo {
+    pub size: ChunkSize,
+    /// Time since the last `put`.
+    pub age: Duration,
+}
+
+/// The result of [`ChunkStore::follow_disks`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DiskChanges {
+    /// Whether chunks have become unreadable since the last call.
+    pub has_lost_chunks: bool,
+    /// Whether chunks were moved off a draining disk. Another call may move more.
+    pub is_moving: bool,
+}
+
 /// Space usage of a chunk store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ChunkUsage {
     pub chunks: u64,
-    /// Total size of the stored chunks.
+    /// Total size of the stored chunks after compression.
     pub bytes: u64,
     /// Disk space used, including removed chunks that have not been compacted yet.
     pub disk_bytes: u64,
@@ -79,6 +97,20 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// # Errors
     /// Returns [`ChunkError::Store`] if a lookup fails.
     async fn has(&self, ids: &[ChunkId]) -> Result<Vec<bool>, ChunkError>;
+
+    /// Returns the index entry of each chunk, in the order of `ids`. Corrupt chunks have one too.
+    ///
+    /// # Errors
+    /// Returns [`ChunkError::Store`] if a lookup fails.
+    async fn describe(&self, ids: &[ChunkId]) -> Result<Vec<Option<ChunkInfo>>, ChunkError>;
+
+    /// Adapts to disks that have failed, returned or started to drain. Must be called regularly.
+    ///
+    /// # Errors
+    /// Returns [`ChunkError::Store`] if a read or write fails.
+    async fn follow_disks(&self) -> Result<DiskChanges, ChunkError> {
+        Ok(DiskChanges::default())
+    }
 
     /// Prevents removal of a chunk until the pin is dropped. The chunk does not have to exist yet.
     fn pin(&self, id: ChunkId) -> ChunkPin;

@@ -40,10 +40,12 @@ pub enum Family {
     References,
     /// Search indexes of buckets. See `wire/keys/search.rs`.
     Search,
+    /// The pack catalog, which belongs to the system partition. See `wire/keys/packs.rs`.
+    Packs,
 }
 
 impl Family {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Meta,
         Self::Log,
         Self::LogSeqs,
@@ -56,6 +58,7 @@ impl Family {
         Self::Chunks,
         Self::References,
         Self::Search,
+        Self::Packs,
     ];
 
     /// The persisted name.
@@ -74,6 +77,7 @@ impl Family {
             Self::Chunks => "chunks",
             Self::References => "references",
             Self::Search => "search",
+            Self::Packs => "packs",
         }
     }
 }

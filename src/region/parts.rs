@@ -226,6 +226,7 @@ impl RaftParts {
             running: Arc::clone(&running),
             directory: Arc::clone(&directory),
             partitions: Arc::clone(&partitions),
+            database: self.database.clone(),
         });
         let salvager = Arc::new(Salvager {
             consensus: Arc::clone(&consensus),

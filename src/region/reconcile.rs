@@ -12,6 +12,8 @@ use crate::region::consensus::Consensus;
 use crate::region::directory::GroupDirectory;
 use crate::region::group_partitions::GroupPartitions;
 use crate::region::running::RunningGroups;
+use crate::storage::Database;
+use crate::storage::pack_catalog::PackCatalog;
 
 /// Maximum number of groups with learners catching up concurrently. Each may need to send a full
 /// snapshot.
@@ -29,6 +31,7 @@ pub(super) struct Reconciler {
     pub(super) running: Arc<RunningGroups>,
     pub(super) directory: Arc<GroupDirectory>,
     pub(super) partitions: Arc<GroupPartitions>,
+    pub(super) database: Database,
 }
 
 impl Reconciler {
@@ -102,6 +105,20 @@ impl Reconciler {
         })
     }
 
+    /// Returns whether a reachable node in `members` still has shards that must move elsewhere.
+    fn hold_shards(&self, members: &BTreeSet<MemberId>) -> bool {
+        let totals = PackCatalog(self.database.store.as_ref()).totals();
+        let has_shards = |node| {
+            totals.as_ref().map_or(true, |totals| {
+                totals.iter().any(|totals| totals.shards.contains_key(node))
+            })
+        };
+        let reachable = self.consensus.reachable_peers();
+        members
+            .iter()
+            .any(|member| reachable.contains(&member.node) && has_shards(&member.node))
+    }
+
     /// Executes a membership step. Not cancel safe.
     pub(super) async fn execute_step(self: Arc<Self>, raft: Group, step: MembershipStep) {
         let group = raft.id();
@@ -118,7 +135,9 @@ impl Reconciler {
                 }
                 MembershipStep::Remove(members) => {
                     // Remove a node from the region group only after it has left all other groups.
-                    if group == REGION_GROUP && !self.directory.have_left(members).await {
+                    if group == REGION_GROUP
+                        && (self.hold_shards(members) || !self.directory.have_left(members).await)
+                    {
                         return Ok(());
                     }
                     raft.remove_learners(members).await

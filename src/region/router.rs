@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
+use crate::model::consensus::NodeRole;
 use crate::model::consensus::cover::cover;
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
 use crate::model::errors::RegionError;
@@ -133,6 +134,17 @@ impl Router {
     pub fn region_nodes(&self) -> Vec<NodeId> {
         let state = self.consensus.lock();
         state.plan.members().keys().map(|member| member.node).collect()
+    }
+
+    /// Returns the region's member nodes that are not being removed.
+    pub(crate) fn staying_nodes(&self) -> Vec<NodeId> {
+        let state = self.consensus.lock();
+        let staying = state
+            .plan
+            .members()
+            .iter()
+            .filter(|(_, role)| **role != NodeRole::Leaving);
+        staying.map(|(member, _)| member.node).collect()
     }
 
     /// Returns the other reachable nodes in the region.

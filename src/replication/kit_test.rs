@@ -35,7 +35,7 @@ use crate::replication::heartbeats::Peer;
 use crate::replication::links::Links;
 use crate::replication::shipper::{ShipperHandle, ShipperMessage, Shippers};
 use crate::storage::partition::{EntryBuilder, StoredRows, load};
-use crate::storage::{Database, MemoryChunks, MemoryStore};
+use crate::storage::{Database, MemoryChunks, MemoryShards, MemoryStore};
 use crate::supervision::{Activity, Failure, Registry, Spec, Supervised, Supervisor};
 use crate::telemetry::tracer::TraceOptions;
 use crate::topology::group_table::{GroupTable, GroupView};
@@ -201,6 +201,7 @@ impl TestNode {
         );
         let parts = HandleParts {
             parent: None,
+            shards: Arc::<MemoryShards>::default(),
             identity,
             started_at: Tick::default(),
             is_replica_id_confirmed: true,

@@ -20,7 +20,7 @@ use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
 /// Format 1 spread namespace configurations over all partitions. In format 2, rows did not record
 /// their type. In format 3, chunk addresses had no scope. Format 4 had one Raft group per
 /// partition.
-pub const FORMAT_VERSION: u32 = 9;
+pub const FORMAT_VERSION: u32 = 10;
 
 /// Key of the identity in the `meta` family. All other keys start with a different byte.
 pub const IDENTITY_KEY: &[u8] = b"\x01identity";

@@ -3,7 +3,7 @@
 use super::*;
 use crate::storage::MemoryStore;
 
-const GOLDEN: &str = r#"{"format_version":9,"cluster":"atoll","region":"us-east","node":"us-east-1","partitions":64,"incarnation":1800000000}"#;
+const GOLDEN: &str = r#"{"format_version":10,"cluster":"atoll","region":"us-east","node":"us-east-1","partitions":64,"incarnation":1800000000}"#;
 
 fn expected() -> ExpectedIdentity {
     ExpectedIdentity {
@@ -68,9 +68,9 @@ fn mismatched_identity_or_format_is_rejected_with_reason() {
         ("us-east\"", "eu-west\"", "belongs to region eu-west"),
         ("us-east-1", "us-east-2", "belongs to node us-east-2"),
         (":64", ":128", "has 128 partitions"),
-        (":9,", ":5,", "start with empty data directories"),
+        (":10,", ":5,", "start with empty data directories"),
         // A newer format is reported as such even if it has unknown fields.
-        (":9,", ":10,\"later\":{},", "reads formats up to 9"),
+        (":10,", ":11,\"later\":{},", "reads formats up to 10"),
         ("atoll", "UPPER", "restore the directory from a backup"),
         (GOLDEN, "{}", "cannot be read"),
         (GOLDEN, "\u{fffd}", "cannot be read"),

@@ -1,19 +1,22 @@
 //! Durable storage: the RocksDB store, an in-memory store with crash semantics for simulation, the
-//! committer, object chunks, and the data directory identity.
+//! committer, disks, object chunks and shards, and the data directory identity.
 //!
 //! Implements the ports in [`crate::ports::store`] and [`crate::ports::chunks`]. Keys and values
 //! are opaque here; `wire` and `model` define their meaning. The exceptions are [`partition`],
-//! [`group_split`], [`group_rebuild`], and [`NodeChunks`] and [`verify_chunks`](fn@verify_chunks),
-//! which track chunk references.
+//! [`group_split`], [`group_rebuild`], [`pack_catalog`], and [`NodeChunks`], [`chunk_demand`] and
+//! [`verify_chunks`](fn@verify_chunks), which track chunk references.
 
+pub mod chunk_demand;
 mod chunk_references;
 pub mod chunk_sweeps;
 mod chunks;
 mod cipher;
 mod commit_queue;
 mod committer;
+pub mod compression;
 mod database;
 mod disk_reserve;
+mod disks;
 pub mod group_rebuild;
 pub mod group_split;
 mod identity;
@@ -21,6 +24,7 @@ mod identity;
 mod memory;
 pub mod new_references;
 mod node_chunks;
+pub mod pack_catalog;
 pub mod partition;
 pub mod permissions;
 mod rocks;
@@ -32,6 +36,7 @@ mod rocks_open;
 mod rocks_options;
 mod rocks_shred;
 mod rocks_view;
+mod shards;
 pub(crate) mod torn_tail;
 mod verify_chunks;
 pub(crate) mod wal_tail;
@@ -52,6 +57,7 @@ pub use commit_queue::{CommitBatch, CommitQueue};
 pub use committer::NoopCommitObserver;
 pub use committer::{CommitObserver, CommitReport, CommitterThread};
 pub use database::Database;
+pub use disks::{DiskError, Disks, PLACEMENTS_DIRECTORY};
 pub use identity::{
     ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation,
     check_or_create, read,
@@ -65,5 +71,8 @@ pub use rocks::{EngineStats, RocksStore};
 pub use rocks_encryption::is_encrypted;
 pub use rocks_open::OpenReport;
 pub use rocks_options::RocksConfig;
+pub use shards::{FileShards, crc64};
+#[cfg(any(test, feature = "testing"))]
+pub use shards::{MemoryCold, MemoryShards};
 pub use verify_chunks::{ChunkExamples, VerifiedChunks, verify_chunks};
 pub use wal_tail::TruncatedTail;

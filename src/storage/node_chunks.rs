@@ -19,16 +19,22 @@ use tokio::sync::RwLock;
 use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
+use crate::model::limits;
 use crate::model::missing_chunks::MissingChunks;
 use crate::model::object::ChunkId;
+use crate::model::partition_set::PartitionSet;
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
+use crate::ports::clock::Clock;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet, commit};
+use crate::storage::chunk_demand::{DemandReader, is_expanded, unexpanded_partitions};
 use crate::storage::chunk_references::{
     ReferenceStatus, Referrers, needed_by, reference_key, referenced_after,
 };
 use crate::storage::chunk_sweeps::ChunkSweeps;
 use crate::storage::database::Database;
 use crate::storage::new_references::ReferenceQueue;
+use crate::storage::pack_catalog::PackCatalog;
+use crate::storage::partition::ReadError;
 use crate::wire::keys::references::Referrer;
 use crate::wire::manifest;
 use crate::wire::values::encode_unused_since;
@@ -84,6 +90,7 @@ impl GarbageScan {
 pub struct NodeChunks {
     chunks: Arc<dyn ChunkStore>,
     database: Database,
+    clock: Arc<dyn Clock>,
     /// Held shared while storing a manifest, and exclusively while deleting manifest references.
     manifests: RwLock<()>,
     /// Newly referenced chunks, which this node may have to fetch.
@@ -97,10 +104,11 @@ impl NodeChunks {
     /// Adds reference tracking to the chunk store `chunks`. `database` holds the rows that
     /// reference the chunks.
     #[must_use]
-    pub fn new(chunks: Arc<dyn ChunkStore>, database: Database) -> Self {
+    pub fn new(chunks: Arc<dyn ChunkStore>, database: Database, clock: Arc<dyn Clock>) -> Self {
         Self {
             chunks,
             database,
+            clock,
             manifests: RwLock::new(()),
             new_references: ReferenceQueue::default(),
             sweeps: ChunkSweeps::default(),
@@ -154,8 +162,8 @@ impl NodeChunks {
         Ok((put?, listed))
     }
 
-    /// Filters `chunks` down to the chunks that are needed by a row but missing on this node. The
-    /// result is grouped by the partition of a referencing row.
+    /// Filters `chunks` down to the chunks that are needed by a row but missing on this node, and
+    /// that no pack covers. The result is grouped by the partition of a referencing row.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -170,6 +178,7 @@ impl NodeChunks {
         if absent.is_empty() {
             return Ok(missing);
         }
+        let absent = self.without_covered(absent).await?;
         let read = move |store: &dyn Store| {
             for chunk in absent {
                 if let Some(row) = needed_by(store, &chunk)? {
@@ -179,6 +188,118 @@ impl NodeChunks {
             Ok(missing)
         };
         Ok(self.read_index(read).await?)
+    }
+
+    /// Removes the chunks whose replicas a pack makes unnecessary.
+    async fn without_covered(&self, chunks: BTreeSet<ChunkId>) -> Result<BTreeSet<ChunkId>, StoreError> {
+        if chunks.is_empty() || !self.has_packs() {
+            return Ok(chunks);
+        }
+        let now = self.clock.now();
+        self.read_index(move |store| {
+            let mut uncovered = BTreeSet::new();
+            for chunk in chunks {
+                if !(DemandReader { store, now })
+                    .is_covered(&chunk)
+                    .map_err(store_error)?
+                {
+                    uncovered.insert(chunk);
+                }
+            }
+            Ok(uncovered)
+        })
+        .await
+    }
+
+    /// Returns whether the region has ever written a pack. Costs one point read.
+    #[must_use]
+    pub fn has_packs(&self) -> bool {
+        !matches!(PackCatalog(self.database.store.as_ref()).totals(), Ok(None))
+    }
+
+    /// Returns `chunks` and the chunks that the stored manifests among them list. A row that adds a
+    /// reference to a stored manifest can require replicas of chunks that are only in packs.
+    /// Returns `None` if there are too many chunks, in which case the caller must scan the index.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn with_listed(&self, mut chunks: Vec<ChunkId>) -> Result<Option<Vec<ChunkId>>, ChunkError> {
+        if !self.has_packs() {
+            return Ok(Some(chunks));
+        }
+        let ids = chunks.clone();
+        let manifests = self.read_index(move |store| {
+            let is_manifest = |id| {
+                is_expanded(store, id)
+                    .map(|found| found.then_some(id))
+                    .transpose()
+            };
+            ids.into_iter()
+                .filter_map(is_manifest)
+                .collect::<Result<Vec<_>, _>>()
+                .map_err(store_error)
+        });
+        for id in manifests.await? {
+            // A corrupt manifest is expanded when it has been fetched again.
+            let bytes = self.chunks.get(id).await.unwrap_or_default();
+            let listed = bytes
+                .and_then(|bytes| manifest::decode(&bytes))
+                .unwrap_or_default();
+            chunks.extend(listed.iter().map(|chunk| chunk.id));
+            if chunks.len() > limits::NEW_REFERENCES_MAX {
+                return Ok(None);
+            }
+        }
+        Ok(Some(chunks))
+    }
+
+    /// Like [`ChunkStore::list`], but includes the chunks in the region's packs.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn list_with_packs(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError> {
+        let replicas = self.chunks.list(after).await?.ids;
+        let packed =
+            self.read_index(move |store| PackCatalog(store).chunks_after(after).map_err(store_error));
+        let ids: BTreeSet<ChunkId> = replicas.into_iter().chain(packed.await?).collect();
+        let ids: Vec<ChunkId> = ids.into_iter().take(limits::CHUNK_PAGE_MAX).collect();
+        let next = ids.last().copied();
+        Ok(ChunkPage { ids, next })
+    }
+
+    /// Returns the partitions with a row whose manifest has not arrived. The reference index is
+    /// missing the chunks that such a manifest lists.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn incomplete_partitions(&self) -> Result<PartitionSet, ChunkError> {
+        // Exclude the removal of manifest references.
+        let _guard = self.manifests.read().await;
+        let reading = self.read_index(|store| unexpanded_partitions(store).map_err(store_error));
+        let (partitions, obsolete) = reading.await?;
+        for keys in obsolete.chunks(CHANGES_PER_WRITE) {
+            let mut set = WriteSet::new();
+            keys.iter().for_each(|key| set.delete(Family::Chunks, key));
+            // An obsolete marker is harmless, and the next call tries again.
+            let _ = self.write(set, Durability::Deferred).await;
+        }
+        Ok(partitions)
+    }
+
+    /// Removes the replicas among `ids` that are unpinned, are covered by a pack, and were last put
+    /// at least `idle` ago. Returns their number.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`]. Some replicas may already have been removed.
+    pub async fn release(&self, ids: &[ChunkId], idle: Duration) -> Result<u64, ChunkError> {
+        let (store, now) = (Arc::clone(&self.database.store), self.clock.now());
+        let is_used = move |chunk: &ChunkId| {
+            let store = store.as_ref();
+            Ok(!DemandReader { store, now }
+                .is_covered(chunk)
+                .map_err(store_error)?)
+        };
+        self.chunks.remove(ids, idle, Arc::new(is_used)).await
     }
 
     /// Returns the subset of `chunks` that rows on this node reference, directly or through a
@@ -219,6 +340,7 @@ impl NodeChunks {
         let lost = referenced.values().flat_map(|referrers| &referrers.manifests);
         let lost: BTreeSet<ChunkId> = lost.filter(is_lost).copied().collect();
         let gone = self.purge_manifest_references(&referenced, lost).await?;
+        let absent = self.without_covered(absent).await?;
         let is_needed = |referrers: &Referrers| {
             let mut manifests = referrers.manifests.iter();
             referrers.has_rows || manifests.any(|manifest| !gone.contains(manifest))
@@ -392,6 +514,16 @@ impl NodeChunks {
 
     async fn write(&self, set: WriteSet, durability: Durability) -> Result<(), StoreError> {
         commit(self.database.committer.as_ref(), set, durability).await
+    }
+}
+
+fn store_error(error: ReadError) -> StoreError {
+    match error {
+        ReadError::Store(error) => error,
+        ReadError::Decode(error) => StoreError::Corrupted {
+            path: "db".into(),
+            detail: error.to_string(),
+        },
     }
 }
 

@@ -13,8 +13,8 @@ use crate::model::ids::Key;
 use crate::model::object::{ChunkRef, null_version};
 use crate::model::record::{RecordId, RecordType};
 use crate::ports::blocking::BlockingWork;
-use crate::ports::clock::Clock as _;
 use crate::ports::store::{Committer, Completion};
+use crate::storage::Disks;
 use crate::storage::chunks::conformance::ManualClock;
 use crate::storage::{ChunkMemory, FailedWrite, FileChunks, MemoryChunks, MemoryStore, verify_chunks};
 use crate::wire::keys::references::ReferenceKey;
@@ -66,7 +66,11 @@ impl Fixture {
         let committer = Arc::new(InlineCommitter(Arc::clone(&store)));
         let rows: Arc<dyn Store> = Arc::<MemoryStore>::clone(&store);
         Self {
-            chunks: NodeChunks::new(Arc::new(chunks), database(rows, committer)),
+            chunks: NodeChunks::new(
+                Arc::new(chunks),
+                database(rows, committer),
+                Arc::<ManualClock>::clone(&clock),
+            ),
             memory,
             store,
             clock,
@@ -260,10 +264,14 @@ async fn manifest_stored_by_failed_write_keeps_its_references() {
         Arc::<MemoryStore>::clone(&fixture.store),
         Arc::<ManualClock>::clone(&fixture.clock),
     );
-    let files = FileChunks::open(data.path(), rows, None, clock).unwrap();
+    let files = FileChunks::open(Disks::new(data.path(), 0), rows, None, clock).unwrap();
     let committer = Arc::new(FailAfterReferences(Arc::clone(&fixture.store)));
     let rows = Arc::<MemoryStore>::clone(&fixture.store);
-    let chunks = NodeChunks::new(Arc::new(files), database(rows, committer));
+    let chunks = NodeChunks::new(
+        Arc::new(files),
+        database(rows, committer),
+        Arc::<ManualClock>::clone(&fixture.clock),
+    );
     // This put creates the segment file.
     let (chunk, _) = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
     let manifest = encode_manifest(&[chunk]);
@@ -351,9 +359,13 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
     let (fixture, data) = (Fixture::new(), tempfile::tempdir().unwrap());
     let rows: Arc<dyn Store> = Arc::<MemoryStore>::clone(&fixture.store);
     let clock = Arc::<ManualClock>::clone(&fixture.clock);
-    let files = FileChunks::open(data.path(), Arc::clone(&rows), None, clock).unwrap();
+    let files = FileChunks::open(Disks::new(data.path(), 0), Arc::clone(&rows), None, clock).unwrap();
     let committer = Arc::new(InlineCommitter(Arc::clone(&fixture.store)));
-    let chunks = NodeChunks::new(Arc::new(files), database(Arc::clone(&rows), committer));
+    let chunks = NodeChunks::new(
+        Arc::new(files),
+        database(Arc::clone(&rows), committer),
+        Arc::<ManualClock>::clone(&fixture.clock),
+    );
     let fixture = Fixture { chunks, ..fixture };
     let unused = fixture.put(b"unused").await;
     fixture.clock.advance(GRACE);
@@ -368,7 +380,7 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
     let verify = || {
         let (mut findings, now) = (Vec::new(), fixture.clock.now());
         let find = |finding| findings.push(finding);
-        let chunks = verify_chunks(data.path(), &rows, None, GRACE, now, find).unwrap();
+        let chunks = verify_chunks(&Disks::new(data.path(), 0), &rows, None, GRACE, now, find).unwrap();
         (chunks, findings)
     };
     assert_eq!(verify().0.missing.count, 0, "no row references the manifest");

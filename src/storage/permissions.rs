@@ -13,11 +13,14 @@ const SHARED: u32 = 0o077;
 const STICKY: u32 = 0o1000;
 /// The files and subdirectories that Atoll creates in a data directory. The directory may also
 /// contain unrelated entries, for example if it is a mount point.
-const ENTRIES: [&str; 7] = [
+const ENTRIES: [&str; 10] = [
     "db",
     "placements",
     "backup-scratch",
     "chunks",
+    "shards",
+    "shards-encrypted",
+    "disks.json",
     "audit",
     "torn-tail",
     "data-key",

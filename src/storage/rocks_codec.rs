@@ -35,6 +35,7 @@ fn user_data_locator(family: Family) -> Option<LocateUserData> {
         Family::Search => Some(confidential::in_search),
         Family::Chunks => Some(confidential::in_chunks),
         Family::References => Some(confidential::in_references),
+        Family::Packs => Some(confidential::in_packs),
         Family::Log
         | Family::LogSeqs
         | Family::Names

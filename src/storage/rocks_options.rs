@@ -167,7 +167,8 @@ impl Resources {
             | Family::Names
             | Family::Idempotency
             | Family::Chunks
-            | Family::Search => true,
+            | Family::Search
+            | Family::Packs => true,
             // These are mostly scanned, and point reads target keys that exist.
             Family::Log | Family::ConflictLog | Family::Raft | Family::Staging | Family::References => false,
         };

@@ -47,6 +47,7 @@ fn open_creates_missing_column_families() {
         Family::Chunks,
         Family::References,
         Family::Search,
+        Family::Packs,
     ] {
         check_open_without_family(newer);
     }

@@ -1,7 +1,6 @@
 //! Checks a stopped node's chunks against their references, for `atoll verify`.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use crate::storage::chunk_references::{
 };
 use crate::storage::chunks::check_chunks;
 use crate::storage::cipher::Cipher;
+use crate::storage::disks::Disks;
 use crate::wire::keys::chunks as keys;
 use crate::wire::keys::references::Referrer;
 use crate::wire::manifest;
@@ -50,9 +50,9 @@ pub struct VerifiedChunks {
     pub stored: u64,
     /// Stored chunks whose contents are corrupt.
     pub corrupt: ChunkExamples,
-    /// Chunks that rows reference but that are not stored on this node. They may be lost or may not
-    /// have arrived yet, because rows replicate ahead of their chunks. Chunk arrivals are not
-    /// recorded, so the two cases cannot be distinguished.
+    /// Chunks that rows reference but that are neither on this node nor in a pack. They may be lost
+    /// or may not have arrived yet, because rows replicate ahead of their chunks. Chunk arrivals are
+    /// not recorded, so the two cases cannot be distinguished.
     pub missing: ChunkExamples,
     /// Number of stored chunks that no row needs, including recently unreferenced chunks.
     pub without_owner: u64,
@@ -88,7 +88,7 @@ impl VerifiedChunks {
 /// # Errors
 /// Fails if the directory cannot be read or the chunk index cannot be recovered after a crash.
 pub fn verify_chunks(
-    data: &Path,
+    disks: &Disks,
     store: &Arc<dyn Store>,
     cipher: Option<Arc<Cipher>>,
     unused_for: Duration,
@@ -96,7 +96,7 @@ pub fn verify_chunks(
     mut report: impl FnMut(String),
 ) -> Result<VerifiedChunks, StoreError> {
     let mut chunks = VerifiedChunks::default();
-    let miscounted = check_chunks(data, Arc::clone(store), cipher, |id, put_at, read| {
+    let miscounted = check_chunks(disks.clone(), Arc::clone(store), cipher, |id, put_at, read| {
         chunks.stored += 1;
         let status = ReferenceStatus::read(store.as_ref(), &id)?;
         chunks.without_owner += u64::from(!status.has_owner);
@@ -136,7 +136,13 @@ fn find_missing(store: &dyn Store, chunks: &mut VerifiedChunks) -> Result<(), St
     loop {
         let (referenced, has_more) = referenced_after(store, after)?;
         for chunk in referenced.keys() {
-            let is_stored = store.get(Family::Chunks, &keys::chunk(chunk))?.is_some();
+            // Both indexes have the same keys.
+            let is_in = |family| {
+                store
+                    .get(family, &keys::chunk(chunk))
+                    .map(|value| value.is_some())
+            };
+            let is_stored = is_in(Family::Chunks)? || is_in(Family::Packs)?;
             if !is_stored && let Some(key) = needed_by(store, chunk)? {
                 chunks.missing.add(format!("{} needs {chunk}", key.row.record));
                 chunks.add_incomplete(store, chunk)?;

@@ -50,6 +50,8 @@ pub struct NodeCounters {
     pub lock_rejections: Counter,
     /// Counts of items expired by bucket lifecycle rules, in the order of [`ExpiredKind::ALL`].
     pub lifecycle_expirations: [Counter; ExpiredKind::ALL.len()],
+    /// Object versions whose storage class a lifecycle rule has changed.
+    pub lifecycle_transitions: Counter,
     pub erasures: ErasureCounts,
     pub access_logs: AccessLogCounts,
     pub escrow: EscrowCounts,

@@ -11,8 +11,8 @@ use crate::model::hlc::WallTime;
 use crate::model::object::ChunkId;
 use crate::wire::codec::{self, DecodeError};
 
-const SEGMENT_FORMAT: u8 = 1;
-const LOCATION_FORMAT: u8 = 1;
+const SEGMENT_FORMAT: u8 = 2;
+const LOCATION_FORMAT: u8 = 2;
 const USAGE_FORMAT: u8 = 2;
 const OWNER_FORMAT: u8 = 1;
 const CHECKSUM_BYTES: usize = 8;
@@ -52,27 +52,37 @@ impl SegmentHeader {
     }
 }
 
+/// The size of a chunk in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChunkSize {
+    pub len: u32,
+    /// Size before encryption. The chunk is compressed if this is less than `len`.
+    pub stored_len: u32,
+}
+
 /// The header of a record in a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordHeader {
     pub id: ChunkId,
     pub put_at: WallTime,
-    /// Length of the chunk data that follows the header. `None` if the record has no data and only
+    /// Size of the chunk data that follows the header. `None` if the record has no data and only
     /// updates the `put_at` time of a chunk that is already stored.
-    pub len: Option<u32>,
+    pub size: Option<ChunkSize>,
 }
 
 impl RecordHeader {
     /// Encoded size.
-    pub const BYTES: usize = CHECKSUM_BYTES + ChunkId::BYTES + 8 + 4 + 1;
+    pub const BYTES: usize = CHECKSUM_BYTES + ChunkId::BYTES + 8 + 4 + 4 + 1;
 
     #[must_use]
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
         bytes[8..56].copy_from_slice(&self.id.to_bytes());
         bytes[56..64].copy_from_slice(&self.put_at.as_micros().to_le_bytes());
-        bytes[64..68].copy_from_slice(&self.len.unwrap_or(0).to_le_bytes());
-        bytes[68] = u8::from(self.len.is_some());
+        let size = self.size.unwrap_or_default();
+        bytes[64..68].copy_from_slice(&size.len.to_le_bytes());
+        bytes[68..72].copy_from_slice(&size.stored_len.to_le_bytes());
+        bytes[72] = u8::from(self.size.is_some());
         let check = checksum(&bytes[CHECKSUM_BYTES..]);
         bytes[..CHECKSUM_BYTES].copy_from_slice(&check);
         bytes
@@ -89,18 +99,21 @@ impl RecordHeader {
         let mut id = [0; ChunkId::BYTES];
         id.copy_from_slice(&bytes[8..56]);
         let put_at = u64::from_le_bytes(bytes[56..64].try_into().expect("the slice has eight bytes"));
-        let len = u32::from_le_bytes(bytes[64..68].try_into().expect("the slice has four bytes"));
+        let [len, stored_len] =
+            [64, 68].map(|at| u32::from_le_bytes(*bytes[at..].first_chunk().expect("four bytes follow")));
         Ok(Self {
             id: ChunkId::from_bytes(id),
             put_at: WallTime::from_micros(put_at),
-            len: (bytes[68] != 0).then_some(len),
+            size: (bytes[72] != 0).then_some(ChunkSize { len, stored_len }),
         })
     }
 
     /// Returns the record size, including the header.
     #[must_use]
     pub fn record_bytes(&self, is_encrypted: bool) -> u64 {
-        let data = self.len.map(|len| stored_bytes(len as usize, is_encrypted));
+        let data = self
+            .size
+            .map(|size| stored_bytes(size.stored_len as usize, is_encrypted));
         stored_bytes(Self::BYTES, is_encrypted) + data.unwrap_or(0)
     }
 }
@@ -123,8 +136,7 @@ pub struct ChunkLocation {
     pub segment: SegmentNumber,
     /// File offset of the chunk's record.
     pub offset: u64,
-    /// Chunk size in bytes.
-    pub len: u32,
+    pub size: ChunkSize,
     /// Time of the most recent put.
     pub put_at: WallTime,
 }
@@ -151,7 +163,7 @@ pub struct SegmentUsage {
     pub end: u64,
     /// Number of live chunks.
     pub chunks: u64,
-    /// Total size of the live chunks.
+    /// Total size of the live chunks after compression.
     pub bytes: u64,
     /// Whether the records are encrypted. A segment never has records of both kinds.
     pub is_encrypted: bool,
@@ -207,10 +219,17 @@ mod tests {
     use super::*;
 
     fn headers() -> [RecordHeader; 2] {
-        [Some(0x0102), None].map(|len| RecordHeader {
+        [
+            Some(ChunkSize {
+                len: 0x0102,
+                stored_len: 3,
+            }),
+            None,
+        ]
+        .map(|size| RecordHeader {
             id: ChunkId::from_bytes([7; ChunkId::BYTES]),
             put_at: WallTime::from_micros(300),
-            len,
+            size,
         })
     }
 
@@ -219,10 +238,13 @@ mod tests {
         let location = ChunkLocation {
             segment: SegmentNumber(3),
             offset: 300,
-            len: 70_000,
+            size: ChunkSize {
+                len: 70_000,
+                stored_len: 9,
+            },
             put_at: WallTime::from_micros(5),
         };
-        assert_eq!(HEXLOWER.encode(&location.encode()), "0103fb2c01fc7011010005");
+        assert_eq!(HEXLOWER.encode(&location.encode()), "0203fb2c01fc701101000905");
         assert_eq!(ChunkLocation::decode(&location.encode()), Ok(location));
         let usage = SegmentUsage {
             end: 300,
@@ -237,12 +259,15 @@ mod tests {
     #[test]
     fn golden_bytes_of_headers() {
         let segment = SegmentHeader(SegmentNumber(258));
-        assert_eq!(segment.encode(), [1, 2, 1, 0, 0]);
+        assert_eq!(segment.encode(), [2, 2, 1, 0, 0]);
         assert_eq!(SegmentHeader::decode(segment.encode()), Ok(segment));
-        let newer = SegmentHeader::decode([2, 0, 0, 0, 0]).unwrap_err();
-        assert!(newer.to_string().contains("format 2 is unknown"), "{newer}");
+        let newer = SegmentHeader::decode([3, 0, 0, 0, 0]).unwrap_err();
+        assert!(newer.to_string().contains("format 3 is unknown"), "{newer}");
         let id = "07".repeat(ChunkId::BYTES);
-        for (header, rest) in headers().into_iter().zip(["0201000001", "0000000000"]) {
+        for (header, rest) in headers()
+            .into_iter()
+            .zip(["020100000300000001", "000000000000000000"])
+        {
             let bytes = header.encode();
             assert_eq!(
                 HEXLOWER.encode(&bytes[8..]),

@@ -25,7 +25,7 @@ use crate::wire::snapshot::SnapshotId;
 const REQUEST_FORMAT: u8 = 1;
 const RESPONSE_FORMAT: u8 = 1;
 const BATCH_FORMAT: u8 = 2;
-const ENTRY_FORMAT: u8 = 3;
+const ENTRY_FORMAT: u8 = 4;
 
 /// A request from one group member to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -31,6 +31,7 @@ pub mod manifest;
 pub mod merge_handler;
 pub mod messages;
 pub mod namespace;
+pub mod packs;
 pub mod pauses;
 pub mod raft;
 pub mod region_list;

@@ -31,6 +31,7 @@ use crate::model::session::{Consistency, SessionToken};
 use crate::model::vector::Dot;
 use crate::wire::codec::{self, DecodeError};
 use crate::wire::log_requests::LogRequest;
+use crate::wire::packs::PackRequest;
 
 const REQUEST_FORMAT: u8 = 1;
 const RESPONSE_FORMAT: u8 = 1;
@@ -68,6 +69,8 @@ pub enum PeerRequest {
     Relay(Bytes),
     /// Reads or changes settings, or reads usage, in the receiver's engine for a placement.
     ExecuteIn(PlacementName, Box<Request>),
+    /// Accesses shards or the pack catalog. Used only within a region.
+    Packs(Box<PackRequest>),
 }
 
 /// A query that supports a decommission, an eviction or a readmission.
@@ -119,7 +122,9 @@ impl PeerRequest {
             Self::ExecuteIn(_, request) => check_metadata_request(request)?,
             Self::Chunks(request) => check_chunks(request)?,
             Self::Vote { subject, proposal } => check_vote(subject, proposal)?,
-            Self::Log(..)
+            Self::Packs(request) if !request.is_valid() => reject("it exceeds a limit on packs")?,
+            Self::Packs(_)
+            | Self::Log(..)
             | Self::LogEnds
             | Self::Relay(_)
             | Self::Departure(_)

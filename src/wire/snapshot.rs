@@ -53,11 +53,13 @@ pub enum Section {
     Usage = 12,
     /// The partition's lineage. It directly follows the state in the stream.
     Lineage = 13,
+    /// An entry of the pack catalog. Only the system partition has any.
+    Packs = 14,
 }
 
 impl Section {
     /// All sections, in stream order.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::State,
         Self::Lineage,
         Self::Digest,
@@ -71,6 +73,7 @@ impl Section {
         Self::Synced,
         Self::Staged,
         Self::Usage,
+        Self::Packs,
     ];
 
     fn from_tag(tag: u8) -> Option<Self> {

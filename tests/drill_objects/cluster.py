@@ -97,6 +97,8 @@ class Node:
         self.data = directory / self.name
         self.log = directory / f"{self.name}.log"
         self.process = None
+        # Additional lines for the node's table in regions.toml.
+        self.options = ""
         # Headers for all requests to the native API.
         self.headers = {}
         self.s3 = client(self.s3_url, attempts=10)
@@ -133,6 +135,8 @@ class Cluster:
         self.tables = ""
         # The contents of the `objects` table.
         self.objects = f"garbage_grace_ms = {GARBAGE_GRACE_MS}"
+        # Additional lines for each `region` table.
+        self.region_options = ""
         # The hubs of each spoke.
         self.hubs = {}
         self.atoll, self.directory = atoll, directory
@@ -155,12 +159,12 @@ class Cluster:
         text = f'cluster = "{self.name}"\npartitions = {self.partitions}\nhttp = {{ drain_ms = 0 }}\n'
         text += f"objects = {{ {self.objects} }}\n"
         for region in self.regions:
-            text += f'\n[[region]]\nid = "{region}"\n'
+            text += f'\n[[region]]\nid = "{region}"\n{self.region_options}'
             if region in self.hubs:
                 text += f"hubs = {json.dumps(self.hubs[region])}\n"
             for node in self.nodes_of(region):
                 text += f'[[region.node]]\nid = "{node.name}"\nhttp = "127.0.0.1:{node.port}"\nquic = "127.0.0.1:{node.port}"\n'
-                text += f's3 = "127.0.0.1:{node.port + 1}"\n'
+                text += f's3 = "127.0.0.1:{node.port + 1}"\n{node.options}'
         self.config.write_text(text + self.tables)
 
     def start(self, over_relay):

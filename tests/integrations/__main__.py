@@ -7,6 +7,7 @@ import backups
 import console
 import encryption
 import placement
+import storage
 from access_logs import access_logs
 from clients import clients
 from dns_routing import dns
@@ -51,6 +52,11 @@ CASES = {
     "object-lock": object_lock,
     "locked-backups": locked_backups,
     "handlers": handlers,
+    "disks": storage.disks,
+    "erasure-coding": storage.erasure_coding,
+    "tiers": storage.tiers,
+    "storage-crashes": storage.storage_crashes,
+    "storage-features": storage.storage_features,
     "placement-operations": placement_operations,
     "secondaries": secondaries,
     "placement": placement.placement,

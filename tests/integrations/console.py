@@ -208,6 +208,7 @@ def pages(sandbox):
         ("buckets", {"bucket": "photos", "tab": "search", "q": "tag.n=42"}, "042.txt"),
         ("buckets", {"bucket": "photos", "tab": "lifecycle"}, "After 30 days"),
         ("access", {"tab": "quotas"}, "shop"),
+        ("storage", {}, "Replicated"),
         ("jobs", {}, "backup/archive"),
         ("jobs", {"tab": "backups"}, "UTC to"),
         ("jobs", {"tab": "sinks", "sink": "hook"}, "No dead letters"),

@@ -21,6 +21,12 @@ regions:
     nodes: 3
     # Voting replicas per partition: 1, 3, 5 or 7. Default: 3, or the node count if lower.
     # replicationFactor: 3
+    # "auto", "off", or data and parity shards such as 6+3. See docs/operations/storage.md.
+    # erasureCoding: auto
+    # The zone in which each node runs, in order. The chart does not assign pods to these zones.
+    # zones: [us-east-1a, us-east-1b, us-east-1c]
+    # The [region.cold] table. Mount its files with extraVolumes. See docs/operations/tiers.md.
+    # cold: {target: "s3://example-cold/atoll", key_file: /run/secrets/destinations/cold.key}
     # Initial role. Change it later with `atoll region promote` and `demote`. `primary` and
     # `takeoverAfterMs` are optional, and apply only to a secondary.
     # role: secondary
@@ -75,6 +81,10 @@ storage:
   size: 32Gi
   # Empty selects the default StorageClass. Every write waits for an fsync, so use fast storage.
   className: ""
+  # Additional volumes per node for object data, which is otherwise stored on the volume above.
+  # `tier` is hot or warm. `drain: true` moves a volume's data to the other volumes.
+  disks: []
+  #  - {name: large, size: 8Ti, className: hdd, tier: warm}
 
 # The memory request equals the limit, so that other pods cannot take a node's memory. The [storage]
 # options control how much memory RocksDB uses.

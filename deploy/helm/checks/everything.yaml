@@ -5,6 +5,9 @@ regions:
   - id: us-east
     nodes: 5
     replicationFactor: 3
+    erasureCoding: 3+2
+    zones: [a, b, c, a, b]
+    cold: {target: "s3://example-cold/atoll", key_file: /run/secrets/destinations/cold.key, drain: false}
     host: "{node}.atoll.example.org"
     certificates: atoll-us-east
     nodeSelector: {topology.kubernetes.io/region: us-east-1}
@@ -46,7 +49,10 @@ extraVolumeMounts:
   - {name: destinations, mountPath: /run/secrets/destinations, readOnly: true}
 https: {secret: atoll-https, authority: ""}
 trustedProxies: [10.0.1.0/24, "2001:db8::7"]
-storage: {size: 100Gi, className: "on"}
+storage:
+  size: 100Gi
+  className: "on"
+  disks: [{name: fast, size: 1Ti}, {name: "1", size: 8Ti, className: hdd, tier: warm, drain: true}]
 spread: {machines: preferred, zones: required}
 nodeServices:
   enabled: true

@@ -50,6 +50,7 @@ static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         "records.js",
         "regions.js",
         "s3.js",
+        "storage.js",
         "ui.js",
         "uploads.js",
     ]

@@ -55,7 +55,7 @@ pub(super) async fn get(
             .ok()
             .filter(|_| is_requested("ObjectSize")),
         storage_class: is_requested("StorageClass")
-            .then(|| StorageClass::from_static(StorageClass::STANDARD)),
+            .then(|| StorageClass::from(version.storage().class.to_string())),
         version_id: visible_version_id(&bucket, &view.id),
         ..GetObjectAttributesOutput::default()
     }))

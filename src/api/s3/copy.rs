@@ -25,6 +25,7 @@ use crate::api::s3::errors::{invalid_argument, invalid_request, not_implemented}
 use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers, stored_metadata};
 use crate::api::s3::objects::write_version;
 use crate::api::s3::permissions::AccessAttempt;
+use crate::api::s3::storage_class;
 use crate::api::s3::{acl, checksums, lifecycle, lock, routing, tags, versions};
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
@@ -66,8 +67,8 @@ impl Source {
 /// Resolves `x-amz-copy-source` and checks that the caller may read the object.
 ///
 /// # Errors
-/// 403 if access is denied, 404 if the source does not exist, or 412 if a source precondition
-/// fails.
+/// 403 if access is denied or the source is archived, 404 if the source does not exist, or 412 if
+/// a source precondition fails.
 pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     let headers = &call.head.headers;
     let Some(CopySource::Bucket {
@@ -103,6 +104,7 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     let checked = Conditions::for_copy_source(call).check(&view);
     // A copy never returns 304, so every failed condition is a 412.
     checked.map_err(|_| precondition_failed())?;
+    storage_class::check_readable(call, &view.version)?;
     let object = (&*bucket_name, key.as_str(), id.as_ref().map(SubKey::as_str));
     call.audit_object("s3.GetObject", object, StatusCode::OK);
     call.log_copy_source(&reader.api, (&bucket.name, object.1, object.2), view.version.size);
@@ -163,7 +165,7 @@ struct CopyOverrides {
     /// directive.
     redirect: Option<String>,
     /// Whether the request specifies a storage class. This counts as the change required to copy an
-    /// object onto itself, even though only one storage class exists.
+    /// object onto itself, even if the class is unchanged.
     sets_storage_class: bool,
 }
 
@@ -341,6 +343,7 @@ pub(super) async fn copy(
     let algorithm = changes.algorithm;
     let mut version = changes.applied_to(&source.view);
     version.headers.extend(acl_header.into_iter().chain(lock_header));
+    version.set_storage(storage_class::requested(&call.head.headers)?);
     let stored = store(
         call,
         &source,

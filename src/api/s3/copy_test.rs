@@ -16,8 +16,8 @@ async fn self_copy_must_request_a_change() {
     };
     let no_change = ("x-amz-metadata-directive", "COPY");
     assert_s3_error(&copy("photos/k", no_change).await, 400, "InvalidRequest");
-    let archived = copy("photos/k", ("x-amz-storage-class", "GLACIER")).await;
-    assert_s3_error(&archived, 501, "NotImplemented");
+    let unknown = copy("photos/k", ("x-amz-storage-class", "TAPE")).await;
+    assert_s3_error(&unknown, 400, "InvalidStorageClass");
     for extra in [
         ("x-amz-storage-class", "STANDARD"),
         ("x-amz-checksum-algorithm", "SHA256"),

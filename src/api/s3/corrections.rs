@@ -20,6 +20,9 @@ const PARSE_ERROR_PREFIX: &str = "failed to parse";
 /// Patches an s3s response to match S3's behavior. Returns the S3 error code if the response is an
 /// error.
 pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Option<String> {
+    if let Some(status) = response.extensions_mut().remove() {
+        *response.status_mut() = status;
+    }
     let status = response.status();
     if status == StatusCode::SEE_OTHER {
         quote_redirect_etag(response.headers_mut());

@@ -18,10 +18,6 @@ use crate::api::s3::xml::{from_xml, to_xml};
 use crate::api::s3::{lifecycle, tags};
 use crate::model::{bucket, limits};
 
-/// Name of the bucket document that stores the minimum object size for storage class transitions.
-/// Atoll does not support transitions. The value is stored only because Terraform polls until it
-/// can read the setting back.
-const TRANSITION_SIZE: &str = "transition_size";
 /// Size of a bucket configuration document above which a request yields to other tasks before
 /// parsing the document.
 const THROTTLED_BYTES_MIN: usize = 4096;
@@ -125,7 +121,7 @@ pub(super) async fn set_cors<T: Default>(
 pub(super) async fn lifecycle(call: &Call) -> S3Result<S3Response<GetBucketLifecycleConfigurationOutput>> {
     let stored: BucketLifecycleConfiguration = from_xml(&call.document(Document::Lifecycle).await?)?;
     let OpenBucket { settings, .. } = call.bucket().await?;
-    let size = settings.documents.get(TRANSITION_SIZE).cloned();
+    let size = settings.documents.get(bucket::TRANSITION_SIZE).cloned();
     Ok(S3Response::new(GetBucketLifecycleConfigurationOutput {
         rules: Some(stored.rules),
         transition_default_minimum_object_size: size.map(Into::into),
@@ -165,7 +161,7 @@ pub(super) async fn set_lifecycle(
     }
     let documents = [
         (Document::Lifecycle.name(), to_xml(&configuration)?),
-        (TRANSITION_SIZE, size.as_str().to_owned()),
+        (bucket::TRANSITION_SIZE, size.as_str().to_owned()),
     ];
     let documents = documents.map(|(name, text)| (name.to_owned(), Some(text)));
     let bucket = call.bucket().await?;

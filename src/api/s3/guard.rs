@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use percent_encoding::percent_decode_str;
-use s3s::dto::{StorageClass, Timestamp, TimestampFormat};
+use s3s::dto::{Timestamp, TimestampFormat};
 use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::s3::checksums::{Algorithm, HASH_HEADER};
@@ -330,13 +330,7 @@ pub(super) fn check_features(headers: &HeaderMap) -> Result<(), S3Error> {
         let detail = format!("a header you provided implies functionality that is not implemented: {name}");
         return Err(not_implemented(detail));
     }
-    // Atoll has only `STANDARD`, and accepts `REDUCED_REDUNDANCY` as an alias.
-    match header_text(headers, "x-amz-storage-class") {
-        None | Some(StorageClass::STANDARD | StorageClass::REDUCED_REDUNDANCY) => Ok(()),
-        Some(other) => Err(not_implemented(format!(
-            "storage class {other} is not supported: use STANDARD"
-        ))),
-    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -504,13 +498,10 @@ mod tests {
     }
 
     #[test]
-    fn encryption_contexts_and_archive_classes_are_rejected() {
+    fn encryption_contexts_are_rejected() {
         for (name, value, is_accepted) in [
             ("x-amz-server-side-encryption", "AES256", true),
             ("x-amz-server-side-encryption-context", "e30=", false),
-            ("x-amz-storage-class", "GLACIER", false),
-            ("x-amz-storage-class", "STANDARD", true),
-            ("x-amz-storage-class", "REDUCED_REDUNDANCY", true),
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(name, HeaderValue::from_static(value));

@@ -5,17 +5,19 @@ use percent_encoding::utf8_percent_encode;
 use s3s::S3Error;
 use s3s::dto::{
     BucketLifecycleConfiguration, ExpirationStatus, LifecycleExpiration, LifecycleRule,
-    NoncurrentVersionExpiration, Timestamp, TimestampFormat,
+    NoncurrentVersionExpiration, NoncurrentVersionTransition, Timestamp, TimestampFormat, Transition,
+    TransitionStorageClass,
 };
 
 use crate::api::s3::call::{OpenBucket, time};
-use crate::api::s3::errors::{invalid_argument, invalid_request, malformed_xml, not_implemented};
+use crate::api::s3::errors::{invalid_argument, invalid_request, malformed_xml};
 use crate::api::s3::headers::{NAME_ENCODE_SET, format_time, http_date};
 use crate::api::s3::tags;
 use crate::api::s3::xml::from_xml;
 use crate::model::bucket;
 use crate::model::hlc::WallTime;
-use crate::model::lifecycle::{Expiration, NoncurrentExpiration, Rule, earliest_expiration};
+use crate::model::lifecycle::{Day, Expiration, NoncurrentExpiration, Rule, earliest_expiration};
+use crate::model::storage_class::StorageClass;
 
 /// Maximum length of a rule ID, as in S3.
 const ID_CHARACTERS_MAX: usize = 255;
@@ -103,7 +105,7 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
 /// Validates and converts an S3 lifecycle rule.
 ///
 /// # Errors
-/// 400 for a rule that S3 would reject, or 501 for storage class transitions.
+/// 400 for a rule that S3 would reject.
 pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
     check(&rule)?;
     let id = rule.id.unwrap_or_default();
@@ -112,15 +114,14 @@ pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
             "the ID of a rule must not have more than 255 characters",
         ));
     }
-    let transitions = rule.transitions.iter().flatten();
-    for date in transitions.filter_map(|transition| transition.date.as_ref()) {
-        midnight(date)?;
-    }
-    if rule.transitions.is_some() || rule.noncurrent_version_transitions.is_some() {
-        return Err(not_implemented(
-            "storage class transitions are not supported: remove them from the rule",
-        ));
-    }
+    let transitions = rule.transitions.iter().flatten().map(transition);
+    let transitions = transitions.collect::<Result<_, _>>()?;
+    let noncurrent_transitions = rule
+        .noncurrent_version_transitions
+        .iter()
+        .flatten()
+        .map(noncurrent_transition);
+    let noncurrent_transitions = noncurrent_transitions.collect::<Result<_, _>>()?;
     let filter = rule.filter.unwrap_or_default();
     let and = filter.and.unwrap_or_default();
     let tags = filter.tag.into_iter().chain(and.tags.unwrap_or_default());
@@ -153,7 +154,15 @@ pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
         expiration: parse_expiration(&expiration)?,
         noncurrent_expiration: old_versions.transpose()?,
         upload_days: upload_days.transpose()?,
+        transitions,
+        noncurrent_transitions,
+        day: Day::default(),
     };
+    check_actions(&rule).map(|()| rule)
+}
+
+/// Rejects actions that contradict each other or the filter.
+fn check_actions(rule: &Rule) -> Result<(), S3Error> {
     let has_tag_or_size_filter =
         !rule.tags.is_empty() || rule.larger_than.is_some() || rule.smaller_than.is_some();
     if rule.upload_days.is_some() && has_tag_or_size_filter {
@@ -161,7 +170,95 @@ pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
         let detail = "AbortIncompleteMultipartUpload cannot be specified with tags or object sizes";
         return Err(invalid_request(detail));
     }
-    Ok(rule)
+    check_order(rule.transitions.clone(), rule.expiration)?;
+    let days = |action: NoncurrentExpiration| Expiration::Days(action.days);
+    let noncurrent = rule
+        .noncurrent_transitions
+        .iter()
+        .map(|(action, class)| (days(*action), *class));
+    check_order(
+        noncurrent.collect(),
+        rule.noncurrent_expiration
+            .filter(|action| action.days > 0)
+            .map(days),
+    )
+}
+
+/// Checks that a rule moves to cheaper classes later, and expires a version last.
+fn check_order(
+    mut transitions: Vec<(Expiration, StorageClass)>,
+    expiration: Option<Expiration>,
+) -> Result<(), S3Error> {
+    transitions.sort_by_key(|(_, class)| *class);
+    if transitions.windows(2).any(|pair| pair[0].1 == pair[1].1) {
+        return Err(invalid_request(
+            "'StorageClass' must be different for 'Transition' actions in the same rule",
+        ));
+    }
+    let actions = transitions
+        .iter()
+        .map(|(when, class)| (*when, format!("the transition to {class}")));
+    let actions: Vec<_> = actions
+        .chain(expiration.map(|when| (when, "the expiration".to_owned())))
+        .collect();
+    for ((earlier, first), (later, second)) in actions.iter().zip(actions.iter().skip(1)) {
+        let is_ordered = match (earlier, later) {
+            (Expiration::Days(earlier), Expiration::Days(later)) => earlier < later,
+            (Expiration::Date(earlier), Expiration::Date(later)) => earlier < later,
+            _ => {
+                return Err(invalid_request(
+                    "found mixed 'Date' and 'Days' based Expiration and Transition actions in a rule",
+                ));
+            }
+        };
+        if !is_ordered {
+            return Err(invalid_argument(format!("{second} must be later than {first}")));
+        }
+    }
+    Ok(())
+}
+
+fn target_class(class: Option<&TransitionStorageClass>) -> Result<StorageClass, S3Error> {
+    let class = class.and_then(|class| class.as_str().parse().ok());
+    class
+        .filter(|class| *class != StorageClass::Standard)
+        .ok_or_else(|| {
+            malformed_xml(
+                "the StorageClass of a transition must be STANDARD_IA, ONEZONE_IA, INTELLIGENT_TIERING, \
+             GLACIER_IR, GLACIER or DEEP_ARCHIVE",
+            )
+        })
+}
+
+fn nonnegative<T: TryFrom<i32>>(value: i32, label: &str) -> Result<T, S3Error> {
+    T::try_from(value).map_err(|_| invalid_argument(format!("{label} must not be negative")))
+}
+
+fn transition(action: &Transition) -> Result<(Expiration, StorageClass), S3Error> {
+    let when = match (&action.date, action.days) {
+        (Some(date), None) => Expiration::Date(midnight(date)?),
+        (None, Some(days)) => Expiration::Days(nonnegative(days, "'Days' in a Transition action")?),
+        _ => {
+            return Err(malformed_xml(
+                "a Transition must have exactly one of Days and Date",
+            ));
+        }
+    };
+    Ok((when, target_class(action.storage_class.as_ref())?))
+}
+
+fn noncurrent_transition(
+    action: &NoncurrentVersionTransition,
+) -> Result<(NoncurrentExpiration, StorageClass), S3Error> {
+    let missing = || malformed_xml("a NoncurrentVersionTransition must have NoncurrentDays");
+    let when = NoncurrentExpiration {
+        days: nonnegative(action.noncurrent_days.ok_or_else(missing)?, "'NoncurrentDays'")?,
+        retained: nonnegative(
+            action.newer_noncurrent_versions.unwrap_or(0),
+            "'NewerNoncurrentVersions'",
+        )?,
+    };
+    Ok((when, target_class(action.storage_class.as_ref())?))
 }
 
 /// Validates that a number of days is positive.
@@ -180,9 +277,10 @@ fn parse_expiration(expiration: &LifecycleExpiration) -> Result<Option<Expiratio
 }
 
 fn old_versions(rule: &NoncurrentVersionExpiration) -> Result<NoncurrentExpiration, S3Error> {
-    let retained = usize::try_from(rule.newer_noncurrent_versions.unwrap_or(0));
-    let retained =
-        retained.map_err(|_| invalid_argument("'NewerNoncurrentVersions' must not be negative"))?;
+    let retained: usize = nonnegative(
+        rule.newer_noncurrent_versions.unwrap_or(0),
+        "'NewerNoncurrentVersions'",
+    )?;
     let days = match rule.noncurrent_days {
         // Expire by version count alone.
         None if retained > 0 => 0,

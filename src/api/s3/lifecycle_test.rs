@@ -96,7 +96,7 @@ fn parses_valid_rules() {
 }
 
 #[test]
-fn rejects_invalid_and_unsupported_rules() {
+fn rejects_invalid_rules() {
     let error_code = |document: &str| {
         let configuration: BucketLifecycleConfiguration = from_xml(document).unwrap();
         let found = parse_rule(configuration.rules[0].clone());
@@ -104,6 +104,9 @@ fn rejects_invalid_and_unsupported_rules() {
     };
     let all = "<Expiration><Days>1</Days></Expiration>";
     let uploads = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
+    let transition = |days, class| {
+        format!("<Transition><Days>{days}</Days><StorageClass>{class}</StorageClass></Transition>")
+    };
     let larger = "<ObjectSizeGreaterThan>5</ObjectSizeGreaterThan>";
     for (rule, code) in [
         (all, ""),
@@ -153,7 +156,20 @@ fn rejects_invalid_and_unsupported_rules() {
             "<Transition><Date>2026-12-22T00:00:01Z</Date></Transition>",
             "InvalidArgument",
         ),
-        ("<Transition><Days>1</Days></Transition>", "NotImplemented"),
+        ("<Transition><Days>1</Days></Transition>", "MalformedXML"),
+        (&transition(0, "STANDARD_IA"), ""),
+        (&transition(-1, "STANDARD_IA"), "InvalidArgument"),
+        (&transition(1, "STANDARD"), "MalformedXML"),
+        (&(transition(2, "GLACIER") + &transition(1, "STANDARD_IA")), ""),
+        (
+            &(transition(1, "GLACIER") + &transition(2, "STANDARD_IA")),
+            "InvalidArgument",
+        ),
+        (
+            &(transition(1, "GLACIER") + &transition(2, "GLACIER")),
+            "InvalidRequest",
+        ),
+        (&(transition(1, "GLACIER") + all), "InvalidArgument"),
     ] {
         let document = document(&[rule]);
         assert_eq!(error_code(&document), code, "{rule}");

@@ -8,8 +8,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use percent_encoding::utf8_percent_encode;
 use s3s::dto::{
     CommonPrefix, DeleteMarkerEntry, ETag, EncodingType, ListObjectVersionsInput, ListObjectVersionsOutput,
-    ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, Object, ObjectStorageClass,
-    ObjectVersion, ObjectVersionStorageClass, Owner,
+    ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, Object, ObjectVersion,
+    Owner,
 };
 use s3s::xml::{SerResult, SerializeContent as _, Serializer};
 use s3s::{S3Error, S3Response, S3Result};
@@ -18,6 +18,7 @@ use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Call, OpenBucket, time};
 use crate::api::s3::errors::{internal, invalid_argument};
 use crate::api::s3::headers::NAME_ENCODE_SET;
+use crate::api::s3::storage_class;
 use crate::api::s3::xml::XmlBody;
 use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
 use crate::model::errors::RegionError;
@@ -134,7 +135,7 @@ struct RenderedPage {
     next: Option<ObjectPosition>,
 }
 
-fn render_page(page: ObjectPage, encoder: NameEncoder, owner: Option<&Owner>) -> RenderedPage {
+fn render_page(call: &Call, page: ObjectPage, encoder: NameEncoder, owner: Option<&Owner>) -> RenderedPage {
     let mut rendered = RenderedPage {
         contents: Vec::new(),
         common_prefixes: Vec::new(),
@@ -150,7 +151,8 @@ fn render_page(page: ObjectPage, encoder: NameEncoder, owner: Option<&Owner>) ->
                 last_modified: Some(time(summary.version.hlc.wall())),
                 owner: owner.cloned(),
                 size: i64::try_from(summary.size).ok(),
-                storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
+                storage_class: Some(summary.storage.class.to_string().into()),
+                restore_status: storage_class::restore_status(call, summary.storage),
                 ..Object::default()
             }),
             ListedObject::Upload { .. } => {}
@@ -174,7 +176,7 @@ pub(super) async fn v1(call: &Call, input: ListObjectsInput) -> S3Result<S3Respo
         limit,
     };
     let page = read(call, &bucket, page).await?;
-    let rendered = render_page(page, encoder, Some(&owner(&bucket.settings.owner)));
+    let rendered = render_page(call, page, encoder, Some(&owner(&bucket.settings.owner)));
     Ok(S3Response::new(ListObjectsOutput {
         prefix: Some(encoder.encode(input.prefix.as_deref().unwrap_or_default())),
         marker: Some(encoder.encode(marker.unwrap_or_default())),
@@ -211,6 +213,7 @@ pub(super) async fn v2(call: &Call, input: ListObjectsV2Input) -> S3Result<S3Res
     let page = read(call, &bucket, page).await?;
     let owner = owner(&bucket.settings.owner);
     let rendered = render_page(
+        call,
         page,
         encoder,
         Some(&owner).filter(|_| input.fetch_owner == Some(true)),
@@ -287,7 +290,7 @@ pub(super) async fn versions(
     let written = xml.decl().and_then(|()| {
         xml.element_with_ns("ListVersionsResult", XMLNS, |xml| {
             header.serialize_content(xml)?;
-            write_versions(xml, page, encoder, &owner)
+            write_versions(call, xml, page, encoder, &owner)
         })
     });
     written.map_err(|_| internal())?;
@@ -300,6 +303,7 @@ pub(super) async fn versions(
 /// would list the two kinds separately, but clients rely on the combined order to reconstruct an
 /// object's history.
 fn write_versions(
+    call: &Call,
     xml: &mut Serializer<&mut Vec<u8>>,
     page: ObjectPage,
     encoder: NameEncoder,
@@ -321,7 +325,7 @@ fn write_versions(
                 xml.content("DeleteMarker", &marker)?;
             }
             ListedObject::Version { summary, is_current } => {
-                xml.content("Version", &version(name, summary, is_current, owner))?;
+                xml.content("Version", &version(call, name, summary, is_current, owner))?;
             }
             ListedObject::Upload { .. } => {}
         }
@@ -329,7 +333,13 @@ fn write_versions(
     xml.flattened_list("CommonPrefixes", &prefixes)
 }
 
-fn version(name: String, summary: ObjectSummary, is_current: bool, owner: &Owner) -> ObjectVersion {
+fn version(
+    call: &Call,
+    name: String,
+    summary: ObjectSummary,
+    is_current: bool,
+    owner: &Owner,
+) -> ObjectVersion {
     ObjectVersion {
         e_tag: Some(ETag::Strong(summary.etag)),
         is_latest: Some(is_current),
@@ -337,9 +347,8 @@ fn version(name: String, summary: ObjectSummary, is_current: bool, owner: &Owner
         last_modified: Some(time(summary.version.hlc.wall())),
         owner: Some(owner.clone()),
         size: i64::try_from(summary.size).ok(),
-        storage_class: Some(ObjectVersionStorageClass::from_static(
-            ObjectVersionStorageClass::STANDARD,
-        )),
+        storage_class: Some(summary.storage.class.to_string().into()),
+        restore_status: storage_class::restore_status(call, summary.storage),
         version_id: Some(summary.id.to_string()),
         ..ObjectVersion::default()
     }

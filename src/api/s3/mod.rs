@@ -54,6 +54,7 @@ mod reading;
 mod rewriting;
 mod routing;
 pub(crate) mod state;
+mod storage_class;
 mod sts;
 mod tags;
 mod versions;
@@ -95,6 +96,8 @@ mod search_test;
 mod sharing_test;
 #[cfg(test)]
 mod signatures_test;
+#[cfg(test)]
+mod storage_class_test;
 #[cfg(test)]
 mod sts_test;
 #[cfg(test)]

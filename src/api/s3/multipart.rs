@@ -23,6 +23,7 @@ use crate::api::s3::encryption::{self, Protection, Purpose};
 use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request};
 use crate::api::s3::headers::{stored_headers, stored_metadata};
 use crate::api::s3::objects::{Upload, check_version, store};
+use crate::api::s3::storage_class;
 use crate::api::s3::{acl, copy, lock, tags};
 use crate::model::bucket::ObjectQuery;
 use crate::model::errors::RegionError;
@@ -159,6 +160,7 @@ pub(super) async fn create(
     let headers = stored_headers(&call.head.headers).into_iter().chain(acl_header);
     let headers = headers
         .chain(lock_header)
+        .chain(storage_class::requested(&call.head.headers)?.to_headers())
         .chain(encryption::policy_headers(&call.head.headers));
     let canned = input
         .acl

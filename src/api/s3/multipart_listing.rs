@@ -2,7 +2,7 @@
 
 use s3s::dto::{
     ChecksumAlgorithm, CommonPrefix, ETag, Initiator, ListMultipartUploadsInput, ListMultipartUploadsOutput,
-    ListPartsInput, ListPartsOutput, MultipartUpload, Part, StorageClass,
+    ListPartsInput, ListPartsOutput, MultipartUpload, Part,
 };
 use s3s::{S3Response, S3Result};
 
@@ -14,10 +14,6 @@ use crate::api::s3::listing::{self, NameEncoder, PageParams, cursor_after};
 use crate::api::s3::multipart::{open, upload_bucket};
 use crate::model::bucket::ObjectListingKind;
 use crate::model::results::{ListedObject, UploadPartView};
-
-fn standard() -> Option<StorageClass> {
-    Some(StorageClass::from_static(StorageClass::STANDARD))
-}
 
 /// Builds the `Initiator` element from the bucket's owner. Uploads do not record who created them,
 /// but some SDKs fail if the element is missing.
@@ -60,16 +56,17 @@ pub(super) async fn uploads(
             // An upload without a head row has ended, and its leftover parts await cleanup.
             ListedObject::Upload {
                 initiated: Some(head),
+                class,
             } => uploads.push(MultipartUpload {
                 initiated: Some(time(head.hlc.wall())),
                 initiator: Some(initiator(&bucket)),
                 key: name,
                 owner: Some(owner(&bucket.settings.owner)),
-                storage_class: standard(),
+                storage_class: Some(class.to_string().into()),
                 upload_id: entry.position.id,
                 ..MultipartUpload::default()
             }),
-            ListedObject::Upload { initiated: None } | ListedObject::Version { .. } => {}
+            ListedObject::Upload { initiated: None, .. } | ListedObject::Version { .. } => {}
         }
     }
     Ok(S3Response::new(ListMultipartUploadsOutput {
@@ -111,7 +108,7 @@ pub(super) async fn parts(call: &Call, input: ListPartsInput) -> S3Result<S3Resp
         initiator: Some(initiator(&bucket)),
         max_parts: i32::try_from(limit).ok(),
         owner: Some(owner(&bucket.settings.owner)),
-        storage_class: standard(),
+        storage_class: Some(head.storage().class.to_string().into()),
         bucket: Some(input.bucket),
         key: Some(input.key),
         upload_id: Some(input.upload_id),

@@ -218,7 +218,7 @@ impl Call {
             Some(event) => event,
             None => return Vec::new(),
         };
-        Notification::matching(bucket, key, event, || Cause {
+        let cause = || Cause {
             principal: owner_of(self.authorized().caller.principal),
             source_ip: self
                 .head
@@ -227,6 +227,12 @@ impl Call {
                 .map(IpAddr::to_string)
                 .unwrap_or_default(),
             request_id: self.id.clone(),
-        })
+        };
+        // A restore completes with the request that starts it.
+        let completion = (event == EventType::RestorePost).then_some(EventType::RestoreCompleted);
+        let events = [event].into_iter().chain(completion);
+        events
+            .flat_map(|event| Notification::matching(bucket, key, event, cause))
+            .collect()
     }
 }

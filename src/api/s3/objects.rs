@@ -19,6 +19,7 @@ use crate::api::s3::encryption::Protection;
 use crate::api::s3::errors::{body_signature_error, error, invalid_argument, invalid_request, malformed_xml};
 use crate::api::s3::headers::{parse_date, stored_headers, stored_metadata};
 use crate::api::s3::permissions::AccessAttempt;
+use crate::api::s3::storage_class;
 use crate::api::s3::{acl, lifecycle, lock, tags, versions};
 use crate::model::bucket::Versioning;
 use crate::model::hlc::WallTime;
@@ -181,6 +182,7 @@ pub(super) async fn put(
     let condition = conditions.for_write(call, target, None).await?;
     let mut headers = stored_headers(&request.headers);
     headers.extend(acl_header);
+    headers.extend(storage_class::requested(&request.headers)?.to_headers());
     headers.extend(lock::for_new_object(call, target, &request.headers)?);
     let metadata = stored_metadata(input.metadata.clone())?;
     let protection = Protection::create(call, &bucket, &request.headers).await?;

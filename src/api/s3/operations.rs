@@ -12,6 +12,7 @@ use crate::api::s3::call::Call;
 use crate::api::s3::documents::{self, Document};
 use crate::api::s3::errors::error;
 use crate::api::s3::notifications;
+use crate::api::s3::storage_class;
 use crate::api::s3::{
     acl, attributes, buckets, completion, copy, encryption, listing, lock, multipart, multipart_listing,
     objects, policy, reading, tags,
@@ -364,6 +365,10 @@ impl S3 for Operations {
         request: Req<dto::GetObjectTaggingInput>,
     ) -> Resp<dto::GetObjectTaggingOutput> {
         tags::get(&self.0, request.input).await
+    }
+
+    async fn restore_object(&self, request: Req<dto::RestoreObjectInput>) -> Resp<dto::RestoreObjectOutput> {
+        storage_class::restore(&self.0, request.input).await
     }
 
     async fn put_object_tagging(

@@ -16,6 +16,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::Namespace;
 use crate::model::object::{CANNED_ACL, ObjectVersion};
 use crate::model::policy::{ConditionKey, Permission, RequestContext};
+use crate::model::storage_class::CLASS_HEADER;
 
 /// The operation, bucket and key of a request to authorize.
 #[derive(Clone)]
@@ -128,17 +129,13 @@ impl<'a> AccessAttempt<'a> {
     /// A header or parameter is included only if the operation uses it. Otherwise a client could
     /// satisfy a condition by sending a value that has no effect (decision record 0051).
     pub(super) fn context(&self, head: &Parts) -> RequestContext {
-        use ConditionKey::{Acl, Delimiter, MaxKeys, MetadataDirective, Prefix};
+        use ConditionKey::{Acl, Delimiter, MaxKeys, MetadataDirective, Prefix, StorageClass};
         let used: &[ConditionKey] = match self.operation {
             "ListObjects" | "ListObjectsV2" | "ListObjectVersions" => &[Prefix, Delimiter, MaxKeys],
             "ListMultipartUploads" => &[Prefix, Delimiter],
-            "PutObject"
-            | "PostObject"
-            | "CreateMultipartUpload"
-            | "PutObjectAcl"
-            | "CreateBucket"
-            | "PutBucketAcl" => &[Acl],
-            "CopyObject" => &[Acl, ConditionKey::CopySource, MetadataDirective],
+            "PutObject" | "PostObject" | "CreateMultipartUpload" => &[Acl, StorageClass],
+            "PutObjectAcl" | "CreateBucket" | "PutBucketAcl" => &[Acl],
+            "CopyObject" => &[Acl, StorageClass, ConditionKey::CopySource, MetadataDirective],
             "UploadPartCopy" => &[ConditionKey::CopySource],
             _ => &[],
         };
@@ -155,6 +152,7 @@ impl<'a> AccessAttempt<'a> {
                 Delimiter => parameter("delimiter"),
                 MaxKeys => parameter("max-keys"),
                 Acl => header("x-amz-acl"),
+                StorageClass => header(CLASS_HEADER),
                 MetadataDirective => header("x-amz-metadata-directive"),
                 ConditionKey::CopySource => normalized_copy_source(headers),
                 _ => None,
@@ -190,8 +188,8 @@ fn tag_values(tags: &[(String, String)]) -> impl Iterator<Item = (ConditionKey, 
     })
 }
 
-/// Replaces the tags, canned ACL, encryption and lock in a policy context with those specified when
-/// the multipart upload was created.
+/// Replaces the tags, canned ACL, encryption, lock and class in a policy context with those
+/// specified when the multipart upload was created.
 pub(super) fn set_upload_values(context: &mut RequestContext, upload: &ObjectVersion, now: WallTime) {
     context.values.retain(|(key, _)| !key.describes_new_object());
     let acl = upload.headers.iter().filter(|(name, _)| name == CANNED_ACL);
@@ -201,6 +199,9 @@ pub(super) fn set_upload_values(context: &mut RequestContext, upload: &ObjectVer
         .values
         .extend(encryption::condition_values(&upload.headers));
     context.values.extend(lock::condition_values(upload.lock(), now));
+    context
+        .values
+        .push((ConditionKey::StorageClass, upload.storage().class.to_string()));
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use crate::api::s3::encryption::{Protection, Purpose, unlock_for_read};
 use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request};
 use crate::api::s3::headers::{add_header, http_date, is_valid_header_name, parse_date};
 use crate::api::s3::rewriting::EXPIRES_PARAMETER;
+use crate::api::s3::storage_class;
 use crate::api::s3::versions::{require_present, visible_version_id};
 use crate::api::s3::{checksums, conditions, guard, lifecycle, lock, tags};
 use crate::model::ids::Key;
@@ -114,6 +115,7 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Er
     if input.part_number.is_some() && !version.part_sizes.is_empty() {
         headers.insert("x-amz-mp-parts-count", version.part_sizes.len().into());
     }
+    storage_class::add_headers(call, version, &mut headers);
     lock::add_headers(call, (&bucket, &key), &view, &mut headers);
     if !view.tags.is_empty() && tags::check_readable(call, (&bucket, &key), &view, id.is_some()).is_ok() {
         headers.insert("x-amz-tagging-count", view.tags.len().into());
@@ -243,6 +245,7 @@ fn part_range(version: &ObjectVersion, index: usize) -> Option<Range<u64>> {
 
 pub(super) async fn get(call: &Call, input: GetObjectInput) -> S3Result<S3Response<GetObjectOutput>> {
     let object = read(call, input).await?;
+    storage_class::check_readable(call, &object.view.version)?;
     let mut body = None;
     if !object.range.is_empty() {
         let (bucket, version) = (&object.bucket.name, &object.view.version);

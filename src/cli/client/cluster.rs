@@ -17,6 +17,7 @@ use crate::api::v1::cluster::nodes::Nodes;
 use crate::api::v1::cluster::recovery::Recovery;
 use crate::api::v1::cluster::regions::Regions;
 use crate::api::v1::cluster::scrub::Scrub;
+use crate::api::v1::cluster::storage::RegionStorage;
 use crate::api::v1::cluster::workers::Workers;
 use crate::health::status::PlacementStatus;
 use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
@@ -289,6 +290,12 @@ impl Client {
     pub(crate) async fn workers(&self) -> Result<WithRawJson<Workers>, ClientError> {
         let path = RequestPath::new("/v1/cluster/workers");
         self.request_json(Method::GET, path, "list the workers").await
+    }
+
+    pub(crate) async fn storage(&self) -> Result<WithRawJson<RegionStorage>, ClientError> {
+        let path = RequestPath::new("/v1/cluster/storage");
+        self.request_json(Method::GET, path, "get the storage status")
+            .await
     }
 
     /// Returns the state of the node's encryption at rest.

@@ -133,6 +133,14 @@ enum S3Command {
     },
     /// Change the retention or legal hold of an object; `stat` shows them
     Lock(ObjectLockArgs),
+    /// Make an object of the class GLACIER or DEEP_ARCHIVE readable for a limited time
+    Restore {
+        /// BUCKET/KEY
+        object: ObjectName,
+        /// Number of days for which the object stays readable
+        #[arg(long, value_name = "N", default_value_t = 1)]
+        days: u32,
+    },
     /// Delete objects
     Rm {
         /// BUCKET/KEY
@@ -180,6 +188,10 @@ pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Outco
         S3Command::Lock(args) => {
             require_key(&args.object)?;
             args.run(s3).await.map(|()| Outcome::Success)
+        }
+        S3Command::Restore { object, days } => {
+            s3.restore(require_key(&object)?, days).await?;
+            Ok(Outcome::Success)
         }
         S3Command::Rm { object, recursive } => {
             if !recursive {

@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::cli::args::hint_if_terminal;
 use crate::cli::client::ClientError;
+use crate::cli::client::s3::ObjectHead;
 use crate::cli::client::s3::{ObjectName, ObjectOptions, Part, S3Client};
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
@@ -23,6 +24,7 @@ use crate::cli::object::directory::{LocalFile, files_in};
 use crate::cli::object::transfer::{Transfer, TransferredObject};
 use crate::cli::object::{RequestsArg, checksum_of_file, into_prefix};
 use crate::model::limits::UPLOAD_PARTS_MAX;
+use crate::model::storage_class::{CLASS_HEADER, StorageClass};
 
 /// Arguments of `object put`.
 #[derive(Debug, Args)]
@@ -44,6 +46,9 @@ pub(crate) struct PutArgs {
     /// Content type to store with the object
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
+    /// STANDARD, STANDARD_IA, ONEZONE_IA, INTELLIGENT_TIERING, GLACIER_IR, GLACIER or DEEP_ARCHIVE
+    #[arg(long, value_name = "CLASS", value_parser = parse_class)]
+    storage_class: Option<StorageClass>,
     /// Fail if the object already exists in any region
     #[arg(long, conflicts_with = "recursive")]
     new: bool,
@@ -51,10 +56,17 @@ pub(crate) struct PutArgs {
     requests: RequestsArg,
 }
 
+fn parse_class(text: &str) -> Result<StorageClass, &'static str> {
+    text.to_uppercase()
+        .parse()
+        .map_err(|_| "unknown storage class: --help lists the classes")
+}
+
 /// Runs `object put`.
 pub(super) async fn run(args: PutArgs, s3: &S3Client, context: &mut Context) -> Result<Outcome, CliError> {
     let options = &ObjectOptions {
         content_type: args.content_type,
+        storage_class: args.storage_class.map(|class| class.to_string()),
         if_absent: args.new,
     };
     if args.from.as_os_str() == "-" && !args.recursive {
@@ -112,7 +124,7 @@ impl Transfer<'_> {
         options: &ObjectOptions,
     ) -> Result<TransferredObject, CliError> {
         let _permit = self.acquire_permit(file.size).await;
-        if !options.if_absent && self.is_uploaded(file).await? {
+        if !options.if_absent && self.is_uploaded(file, options).await? {
             self.progress.add(file.size);
             return Ok(TransferredObject::unchanged(&file.object, file.size));
         }
@@ -122,12 +134,23 @@ impl Transfer<'_> {
         self.put(source, Some(file.size), &file.object, options).await
     }
 
-    /// Returns whether the object already has the same size and checksum as the file.
-    async fn is_uploaded(&self, file: &LocalFile) -> Result<bool, CliError> {
+    /// Returns whether the object already has the size and checksum of the file, and the requested
+    /// storage class.
+    async fn is_uploaded(&self, file: &LocalFile, options: &ObjectOptions) -> Result<bool, CliError> {
         let head = self
             .with_retries(0, async |_| self.s3.head(&file.object).await)
             .await?;
-        let remote = head.filter(|head| head.size == file.size);
+        let has_class = |head: &ObjectHead| {
+            let class = head
+                .headers
+                .get(CLASS_HEADER)
+                .map_or(&b"STANDARD"[..], |class| class.as_bytes());
+            options
+                .storage_class
+                .as_ref()
+                .is_none_or(|wanted| wanted.as_bytes() == class)
+        };
+        let remote = head.filter(|head| head.size == file.size && has_class(head));
         let Some((kind, remote)) = remote.and_then(|head| checksum::from_headers(&head.headers)) else {
             return Ok(false);
         };

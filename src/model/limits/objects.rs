@@ -135,3 +135,24 @@ pub const PULL_CHUNKS_MAX: usize = 16;
 /// Maximum number of concurrent chunk downloads from other nodes. Together they keep 16 MiB in
 /// flight, which saturates a 1 Gbit/s link with a 100 ms round trip.
 pub const PULLS_MAX: usize = 16;
+
+/// Maximum size of a shard, which travels in one request. A 6+3 pack then holds 24 MiB.
+pub const SHARD_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Unit in which the Reed-Solomon library interleaves its symbols. Ranges are decoded in multiples
+/// of it.
+pub const SHARD_ALIGNMENT_BYTES: u32 = 64;
+/// Maximum number of data shards per stripe. A degraded read contacts this many nodes.
+pub const DATA_SHARDS_MAX: u8 = 16;
+/// Maximum number of parity shards per stripe. Covers a mirror at the highest replication factor.
+pub const PARITY_SHARDS_MAX: u8 = 8;
+/// Maximum size of the chunks in a cold pack, which is uploaded in one request.
+pub const COLD_PACK_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Maximum number of chunks per pack. Their list takes 250 KB in a Raft entry.
+pub const PACK_CHUNKS_MAX: usize = 4096;
+/// Number of packs that a scan of the catalog handles at a time. They typically have 1,500 chunks.
+pub const PACK_PAGE_MAX: usize = 64;
+/// Maximum number of chunks or packs that a scan queues before it processes them, using 6 MiB.
+pub const PACK_QUEUE_MAX: usize = 65_536;
+/// Maximum number of concurrent reconstructions for client reads. Each holds up to a megabyte per
+/// shard, twice.
+pub const RECONSTRUCTIONS_MAX: usize = 8;

@@ -62,6 +62,8 @@ pub enum ConditionKey {
     LockRemainingDays,
     /// The legal hold status that the request sets.
     LockLegalHold,
+    /// The storage class that the request sets.
+    StorageClass,
 }
 
 impl ConditionKey {
@@ -81,6 +83,7 @@ impl ConditionKey {
                 | Self::LockRetainUntilDate
                 | Self::LockRemainingDays
                 | Self::LockLegalHold
+                | Self::StorageClass
         )
     }
 
@@ -114,6 +117,7 @@ impl ConditionKey {
             ("s3:x-amz-server-side-encryption", _) => (Self::ServerSideEncryption, "String"),
             ("s3:x-amz-server-side-encryption-aws-kms-key-id", _) => (Self::KmsKeyId, "String"),
             ("s3:x-amz-server-side-encryption-customer-algorithm", _) => (Self::CustomerAlgorithm, "String"),
+            ("s3:x-amz-storage-class", _) => (Self::StorageClass, "String"),
             ("s3:object-lock-mode", _) => (Self::LockMode, "String"),
             ("s3:object-lock-retain-until-date", _) => (Self::LockRetainUntilDate, "Date"),
             ("s3:object-lock-remaining-retention-days", _) => (Self::LockRemainingDays, "Numeric"),

@@ -52,6 +52,7 @@ permissions! {
     "s3:" Reader: GetBucketObjectLockConfiguration GetObjectRetention GetObjectLegalHold;
     "s3:" Writer: PutObjectRetention;
     "s3:" Admin: PutBucketObjectLockConfiguration PutObjectLegalHold BypassGovernanceRetention;
+    "s3:" Writer: RestoreObject;
 }
 
 /// S3 actions that Atoll does not implement. They are accepted because policies written for AWS may
@@ -64,7 +65,7 @@ const UNSUPPORTED_S3_ACTIONS: &str = "GetAccelerateConfiguration GetAnalyticsCon
     PutBucketRequestPayment \
     PutBucketWebsite DeleteBucketWebsite PutIntelligentTieringConfiguration PutInventoryConfiguration \
     PutMetricsConfiguration PutReplicationConfiguration ReplicateDelete ReplicateObject \
-    ReplicateTags RestoreObject";
+    ReplicateTags";
 
 impl Permission {
     /// Returns the minimum role that has this permission in the absence of policies.

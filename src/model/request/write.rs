@@ -153,6 +153,7 @@ impl WriteRequest {
             },
             Operation::TagObject { .. } => Permission::PutObjectTagging,
             Operation::SetObjectAcl { .. } => Permission::PutObjectAcl,
+            Operation::SetObjectStorage { .. } => Permission::RestoreObject,
         }
     }
 

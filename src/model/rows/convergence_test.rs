@@ -82,6 +82,7 @@ fn assert_summaries_match_rows(world: &World) {
                     is_delete_marker: version.is_delete_marker,
                     size: version.size,
                     etag: version.etag.clone(),
+                    storage: version.storage(),
                 };
                 // The delete marker of an expiration ranks by its ID, which predates its write.
                 let rank = |summary: &ObjectSummary| {

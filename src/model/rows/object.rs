@@ -136,23 +136,35 @@ impl FieldValue for Arc<ObjectVersion> {
     }
 }
 
+/// Returns the object versions or upload parts in a row, including its hidden values.
+fn versions_in(row: &Row) -> Vec<&Arc<ObjectVersion>> {
+    match row {
+        Row::Object(row) => row
+            .versions()
+            .iter()
+            .filter_map(|version| version.value.version())
+            .collect(),
+        Row::Upload(row) => row.versions().iter().map(|version| &version.value).collect(),
+        _ => Vec::new(),
+    }
+}
+
 /// Returns the chunks referenced by a row, including by its hidden values.
 #[must_use]
 pub fn chunks_of(row: &Row) -> BTreeSet<ChunkId> {
-    let mut chunks = BTreeSet::new();
-    match row {
-        Row::Object(row) => {
-            let values = row.versions().iter().map(|version| &version.value);
-            for version in values.filter_map(ObjectValue::version) {
-                chunks.extend(version.chunks());
-            }
-        }
-        Row::Upload(row) => {
-            for version in row.versions() {
-                chunks.extend(version.value.chunks());
-            }
-        }
-        _ => {}
-    }
-    chunks
+    versions_in(row)
+        .into_iter()
+        .flat_map(|version| version.chunks())
+        .collect()
+}
+
+/// Returns the manifests among [`chunks_of`] a row.
+#[must_use]
+pub fn manifests_of(row: &Row) -> BTreeSet<ChunkId> {
+    let mut versions = versions_in(row);
+    versions.retain(|version| matches!(version.bytes, ObjectBytes::Manifests(_)));
+    versions
+        .into_iter()
+        .flat_map(|version| version.chunks())
+        .collect()
 }

@@ -16,6 +16,7 @@ use crate::model::object::{ObjectVersion, null_version, pair_bytes};
 use crate::model::record::{RecordType, RowId, Version};
 use crate::model::rows::bounded::BoundedOperation;
 use crate::model::rows::{Collection, Purge};
+use crate::model::storage_class::ObjectStorage;
 use crate::model::vector::VersionVector;
 
 /// An operation on one record.
@@ -143,6 +144,15 @@ pub enum Operation {
         id: SubKey,
         change: LockChange,
     },
+    /// Changes the storage class or the restore of an object version, with the same semantics as
+    /// [`Self::TagObject`].
+    SetObjectStorage {
+        /// Version ID.
+        id: SubKey,
+        /// Expected timestamp of the version.
+        timestamp: Version,
+        storage: ObjectStorage,
+    },
 }
 
 impl Operation {
@@ -203,6 +213,7 @@ impl Operation {
             | Self::RemoveObjectVersion { .. }
             | Self::TagObject { .. }
             | Self::SetObjectAcl { .. }
+            | Self::SetObjectStorage { .. }
             | Self::RestoreObject { .. }
             | Self::LockObject { .. }
             | Self::ExpireVersion { .. } => RecordType::Object,
@@ -228,6 +239,7 @@ impl Operation {
             Self::RemoveObjectVersion { id }
             | Self::TagObject { id, .. }
             | Self::SetObjectAcl { id, .. }
+            | Self::SetObjectStorage { id, .. }
             | Self::LockObject { id, .. }
             | Self::ExpireVersion { id, .. } => Some(id),
             Self::Erase { part, .. } => part.as_ref(),
@@ -242,8 +254,8 @@ impl Operation {
             Self::UpdateSet { add, remove } => add.len() + remove.len(),
             Self::UpdateMap { set, remove } => set.len() + remove.len(),
             Self::UpdateUpload { set, remove } => set.len() + remove.len(),
-            // The version, its tags and its ACL.
-            Self::RemoveObjectVersion { .. } | Self::RestoreObject { .. } | Self::ExpireVersion { .. } => 3,
+            // The version, its tags, its ACL and its storage class.
+            Self::RemoveObjectVersion { .. } | Self::RestoreObject { .. } | Self::ExpireVersion { .. } => 4,
             _ => 1,
         }
     }
@@ -266,11 +278,12 @@ impl Operation {
                     + sizes(remove)
             }
             Self::PutObject { version, .. } => version.size_bytes() + 64,
-            Self::RestoreObject { id, version, .. } => version.size_bytes() + 3 * id.as_str().len() + 64,
-            Self::RemoveObjectVersion { id } | Self::ExpireVersion { id, .. } => 3 * id.as_str().len() + 64,
+            Self::RestoreObject { id, version, .. } => version.size_bytes() + 4 * id.as_str().len() + 64,
+            Self::RemoveObjectVersion { id } | Self::ExpireVersion { id, .. } => 4 * id.as_str().len() + 64,
             // The change repeats the version. A version with 10,000 parts takes less than 1 MiB.
             Self::LockObject { .. } => limits::COMMIT_BYTES_MAX / 4,
             Self::TagObject { id, tags, .. } => id.as_str().len() + pair_bytes(tags) + 96,
+            Self::SetObjectStorage { id, .. } => id.as_str().len() + 192,
             Self::SetObjectAcl { id, acl, .. } => id.as_str().len() + acl.len() + 112,
             Self::UpdateUpload { set, remove } => {
                 set.iter()

@@ -8,6 +8,7 @@ use crate::model::ids::SubKey;
 use crate::model::object::{NULL_VERSION, is_version, version_id};
 use crate::model::record::{RecordType, RowId, Version};
 use crate::model::rows::Row;
+use crate::model::storage_class::ObjectStorage;
 
 /// Listing metadata of a register version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,6 +137,8 @@ pub struct ObjectSummary {
     pub is_delete_marker: bool,
     pub size: u64,
     pub etag: String,
+    /// The storage class. The listing index has the original class, and listings the current class.
+    pub storage: ObjectStorage,
 }
 
 impl ObjectSummary {
@@ -152,6 +155,7 @@ impl ObjectSummary {
             is_delete_marker: version.is_delete_marker,
             size: version.size,
             etag: version.etag.clone(),
+            storage: version.storage(),
         })
     }
 

@@ -15,7 +15,7 @@ use crate::model::lock::{Lock, LockChange, LockRejection};
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::{
     ACL, ObjectTags, ObjectValue, ObjectVersion, acl_sub_key, delete_marker_id, is_same_version,
-    null_version, parse_upload_part, tags_sub_key, upload_part, version_id,
+    null_version, parse_upload_part, storage_sub_key, tags_sub_key, upload_part, version_id,
 };
 use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::request::{
@@ -216,6 +216,19 @@ impl Preparation {
                 let target = (id, acl_sub_key(id));
                 self.tag_version(workspace, request, target, ObjectTags { version, tags })
             }
+            Operation::SetObjectStorage {
+                id,
+                timestamp,
+                storage,
+            } => {
+                let (version, tags) = (*timestamp, storage.to_headers().collect());
+                self.tag_version(
+                    workspace,
+                    request,
+                    (id, storage_sub_key(id)),
+                    ObjectTags { version, tags },
+                )
+            }
             Operation::ExpireVersion {
                 id,
                 timestamp,
@@ -330,7 +343,7 @@ impl Preparation {
         self.write_parts(workspace, request, put.into_iter())
     }
 
-    /// Writes the tags or ACL of a version to a separate row, if the version still exists.
+    /// Writes an attribute of a version to a separate row, if the version still exists.
     fn tag_version<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
@@ -586,8 +599,10 @@ fn visible_version<S: RowSource>(
     Ok(row.and_then(|row| ObjectSummary::from_row(id, row)))
 }
 
-/// Returns the deltas that remove the tags and the ACL of an object version.
+/// Returns the deltas that remove the attribute rows of an object version.
 fn attribute_removals(id: &SubKey) -> impl Iterator<Item = Delta> + use<> {
-    let parts = [tags_sub_key(id), acl_sub_key(id)].into_iter().flatten();
+    let parts = [tags_sub_key(id), acl_sub_key(id), storage_sub_key(id)]
+        .into_iter()
+        .flatten();
     parts.map(|part| Delta::ObjectRemove { part })
 }

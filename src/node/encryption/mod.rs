@@ -23,7 +23,7 @@ use crate::model::ids::RegionId;
 use crate::node::metrics_page::Page;
 use crate::node::options::NodeOptions;
 use crate::ports::error_chain;
-use crate::storage::{Cipher, FileChunks, KeyBytes, is_encrypted, random_bytes};
+use crate::storage::{Cipher, FileChunks, FileShards, KeyBytes, is_encrypted, random_bytes};
 use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
 
 const FILE_NAME: &str = "data-key";
@@ -109,6 +109,8 @@ pub(super) struct Encryption {
     state: Mutex<(String, Option<String>)>,
     /// The chunk stores of the node and of its placements.
     chunks: Mutex<Vec<Weak<FileChunks>>>,
+    /// Their shard stores, whose sweeps encrypt old shards.
+    shards: Mutex<Vec<Weak<FileShards>>>,
 }
 
 impl Encryption {
@@ -145,6 +147,7 @@ impl Encryption {
             rewrapping: tokio::sync::Mutex::default(),
             state: Mutex::new((root_key.unwrap_or_default(), None)),
             chunks: Mutex::default(),
+            shards: Mutex::default(),
         });
         if is_new {
             encryption
@@ -171,8 +174,11 @@ impl Encryption {
         storage.spawn_periodic(spec, schedule, Arc::clone(self), Self::encrypt_segments);
     }
 
-    /// Includes a chunk store in the encryption of old segments.
-    pub(super) fn register(&self, chunks: &Arc<FileChunks>) {
+    /// Includes an engine's stores in the encryption of old data.
+    pub(super) fn register(&self, chunks: &Arc<FileChunks>, shards: &Arc<FileShards>) {
+        let mut registered = self.shards.lock();
+        registered.retain(|shards| shards.strong_count() > 0);
+        registered.push(Arc::downgrade(shards));
         let mut registered = self.chunks.lock();
         registered.retain(|chunks| chunks.strong_count() > 0);
         registered.push(Arc::downgrade(chunks));
@@ -186,6 +192,15 @@ impl Encryption {
         self.chunk_stores()
             .iter()
             .map(|chunks| chunks.unencrypted_bytes())
+            .sum()
+    }
+
+    fn unencrypted_shard_bytes(&self) -> u64 {
+        let stores = self.shards.lock();
+        stores
+            .iter()
+            .filter_map(Weak::upgrade)
+            .map(|shards| shards.unencrypted_bytes())
             .sum()
     }
 
@@ -254,7 +269,7 @@ impl EncryptionAdmin for Encryption {
         EncryptionView {
             root_key,
             error,
-            unencrypted_bytes: self.unencrypted_bytes(),
+            unencrypted_bytes: self.unencrypted_bytes() + self.unencrypted_shard_bytes(),
         }
     }
 

@@ -20,11 +20,10 @@ use crate::node::open::{OpenedStore, SCRATCH_DIRECTORY, open_store};
 use crate::node::options::NodeOptions;
 use crate::node::start_error::{StartError, with_component};
 use crate::ports::store::Store;
-use crate::storage::{CommitterThread, FileChunks, RocksStore, read as read_identity};
+use crate::storage::{
+    CommitterThread, Disks, FileChunks, FileShards, PLACEMENTS_DIRECTORY, RocksStore, read as read_identity,
+};
 use crate::supervision::{Spec, Supervisor};
-
-/// The subdirectory of the data directory that contains the copies.
-pub(in crate::node) const PLACEMENTS_DIRECTORY: &str = "placements";
 
 struct OpenCopy {
     opened: OpenedStore,
@@ -41,9 +40,10 @@ impl OpenCopy {
         copy: CopyId,
         config: &ClusterConfig,
         options: &NodeOptions,
+        disks: Disks,
         encryption: Option<&Encryption>,
     ) -> Result<Self, StartError> {
-        let opened = open_store(config, options, encryption).await?;
+        let opened = open_store(config, options, || Ok(disks), encryption).await?;
         for parent in options.data.ancestors().skip(1).take(2) {
             let synced = async { tokio::fs::File::open(parent).await?.sync_all().await };
             with_component("the placement's directory", synced.await)?;
@@ -73,13 +73,19 @@ type CopyLock = Arc<tokio::sync::Mutex<Option<OpenCopy>>>;
 /// The copies in a node's data directory.
 pub(in crate::node) struct DiskStorage {
     options: NodeOptions,
+    disks: Disks,
     encryption: Option<Arc<Encryption>>,
     copies: Mutex<BTreeMap<CopyId, CopyLock>>,
 }
 
 impl DiskStorage {
-    pub(in crate::node) fn new(options: &NodeOptions, encryption: Option<Arc<Encryption>>) -> Self {
+    pub(in crate::node) fn new(
+        options: &NodeOptions,
+        disks: Disks,
+        encryption: Option<Arc<Encryption>>,
+    ) -> Self {
         Self {
+            disks,
             encryption,
             options: NodeOptions {
                 data: options.data.join(PLACEMENTS_DIRECTORY),
@@ -131,12 +137,13 @@ impl PlacementStorage for DiskStorage {
             data: directory.clone(),
             ..self.options.clone()
         };
+        let disks = self.disks.for_placement(copy);
         let lock = Arc::clone(self.copies.lock().entry(copy).or_default());
         let mut guard = lock.lock_owned().await;
         // A separate task keeps the lock until the store is open, even if this call is canceled.
         let opening = tokio::spawn(Box::pin(async move {
             if guard.is_none() {
-                *guard = Some(OpenCopy::open(copy, &config, &options, encryption.as_deref()).await?);
+                *guard = Some(OpenCopy::open(copy, &config, &options, disks, encryption.as_deref()).await?);
             }
             Ok::<_, StartError>(guard)
         }));
@@ -155,6 +162,7 @@ impl PlacementStorage for DiskStorage {
             store: Arc::<RocksStore>::clone(&open.opened.store),
             committer: Arc::<CommitterThread>::clone(&open.committer),
             chunks: Arc::<FileChunks>::clone(&open.opened.chunks),
+            shards: Arc::<FileShards>::clone(&open.opened.shards),
             identity,
             scratch: directory.join(SCRATCH_DIRECTORY),
             is_replica_id_confirmed: Arc::clone(&open.is_replica_id_confirmed),
@@ -176,6 +184,9 @@ impl PlacementStorage for DiskStorage {
 
     async fn delete(&self, copy: CopyId) -> io::Result<()> {
         self.close(copy).await;
+        // The data directory goes last, because `list` must find a partially deleted copy.
+        let disks = self.disks.for_placement(copy);
+        tokio::task::spawn_blocking(move || disks.delete_engine()).await??;
         tokio::fs::remove_dir_all(self.directory(copy)).await
     }
 }

@@ -263,6 +263,13 @@ impl EngineSlot {
             store: attempt.fence.store(Arc::clone(&storage.store)),
             committer: Arc::<Fence>::clone(&attempt.fence),
             chunks: Arc::clone(&storage.chunks),
+            shards: Arc::clone(&storage.shards),
+            cold: self
+                .host
+                .ports
+                .cold
+                .as_ref()
+                .map(|cold| cold.for_placement(self.copy)),
             network: Arc::<PlacementNetwork>::clone(&attempt.network),
             // An empty copy waits for the other members until an operator removes them.
             start_empty: false,

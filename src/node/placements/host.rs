@@ -163,6 +163,9 @@ impl Hosted {
             let is_in_use = self.slots.lock().values().any(|(slot, _)| slot.copy == copy);
             let is_defined = |placement: &Placement| placement.copy_in(&identity.region) == Some(copy);
             if list.is_obsolete(&identity.region, copy) && !is_in_use {
+                if let Some(cold) = &self.parts.ports.cold {
+                    cold.for_placement(copy).clear().await.map_err(external)?;
+                }
                 let deleted = storage.delete(copy).await;
                 deleted.map_err(|error| {
                     format!("failed to delete the directory `placements/{copy}`: {error}")

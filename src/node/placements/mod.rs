@@ -23,7 +23,7 @@ use crate::model::region_list::RegionList;
 use crate::node::wiring::coordinator::Coordinator;
 use crate::node::wiring::handles::Handles;
 
-pub(super) use disk::{DiskStorage, PLACEMENTS_DIRECTORY};
+pub(super) use disk::DiskStorage;
 pub(crate) use engine::Engine;
 pub(crate) use host::{Engines, HostParts, PlacementHost};
 pub use storage::{EngineStorage, PlacementStorage};

@@ -12,6 +12,7 @@ use crate::model::placement::CopyId;
 use crate::node::assemble::NodeHooks;
 use crate::node::start_error::StartError;
 use crate::ports::chunks::ChunkStore;
+use crate::ports::shards::ShardStore;
 use crate::ports::store::{Committer, Store};
 use crate::storage::Identity;
 use crate::supervision::Supervisor;
@@ -23,6 +24,7 @@ pub struct EngineStorage {
     pub store: Arc<dyn Store>,
     pub committer: Arc<dyn Committer>,
     pub chunks: Arc<dyn ChunkStore>,
+    pub shards: Arc<dyn ShardStore>,
     pub identity: Identity,
     /// Directory for temporary files, which is deleted with the copy.
     pub scratch: PathBuf,

@@ -11,7 +11,7 @@ use crate::node::NodePorts;
 use crate::node::kit::ports_on;
 use crate::ports::clock::Clock;
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
-use crate::storage::{ChunkMemory, MemoryChunks, MemoryStore};
+use crate::storage::{ChunkMemory, MemoryChunks, MemoryShards, MemoryStore};
 
 /// A node's stored data, which survives restarts. Clones share the data. All fields have methods
 /// that inject faults, such as `set_full`.
@@ -21,6 +21,7 @@ pub(crate) struct Disk {
     pub(crate) store: Arc<MemoryStore>,
     /// Object data.
     pub(crate) chunks: Arc<ChunkMemory>,
+    pub(crate) shards: Arc<MemoryShards>,
     pub(crate) stall: Arc<Stall>,
     /// The data of the placement engines.
     pub(crate) copies: Arc<Mutex<BTreeMap<CopyId, Disk>>>,
@@ -48,6 +49,7 @@ impl Disk {
             store,
             copies: Arc::new(Mutex::new(copies)),
             chunks: Arc::clone(&self.chunks),
+            shards: Arc::clone(&self.shards),
             stall: Arc::default(),
         }
     }
@@ -61,6 +63,7 @@ impl Disk {
         }
         let chunks = MemoryChunks::open(Arc::clone(&self.chunks), Arc::clone(&ports.clock));
         ports.chunks = Arc::new(chunks);
+        ports.shards = Arc::<MemoryShards>::clone(&self.shards);
         ports
     }
 }

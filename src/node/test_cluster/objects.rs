@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 
 use super::{ClusterBuilder, ClusterNode, DEADLINE, TestCluster, until};
+use crate::config::ObjectsOptions;
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, BucketChange, ObjectQuery};
 use crate::model::errors::RegionError;
@@ -59,7 +60,7 @@ pub(crate) fn version_of(stored: &Stored) -> ObjectVersion {
 
 /// Runs the hourly lifecycle pass as if the time were `now`.
 pub(crate) async fn expire_all(node: &Assembly, now: WallTime) {
-    let lifecycle = wiring::objects::lifecycle(node.handles(), node.coordinator());
+    let lifecycle = wiring::objects::lifecycle(node.handles(), node.coordinator(), ObjectsOptions::default());
     let buckets = node.handles().namespaces.configured();
     // A pass may fail during a network partition or an election. Callers check its effects.
     let _ = Box::pin(lifecycle.expire_at(buckets, now, |_, _| {})).await;

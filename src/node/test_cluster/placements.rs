@@ -46,6 +46,7 @@ impl PlacementStorage for MemoryStorage {
             store: ports.store,
             committer: ports.committer,
             chunks: ports.chunks,
+            shards: ports.shards,
             scratch: ports.scratch,
             is_replica_id_confirmed: Arc::default(),
             new_incarnation: false,
@@ -70,7 +71,7 @@ impl Disk {
         found.map(|(_, disk)| disk.clone())
     }
 
-    /// Returns whether `needle` occurs in any key, value or chunk of any engine.
+    /// Returns whether `needle` occurs in any key, value, chunk or shard of any engine.
     pub(crate) fn contains(&self, needle: &[u8]) -> bool {
         let matches = |bytes: &[u8]| bytes.windows(needle.len()).any(|window| window == needle);
         let view = self.store.view().unwrap();
@@ -78,6 +79,7 @@ impl Disk {
         let mut entries = Family::ALL.into_iter().flat_map(entries);
         entries.any(|(key, value)| matches(&key) || matches(&value))
             || self.chunks.contents().iter().any(|chunk| matches(chunk))
+            || self.shards.contents().iter().any(|shard| matches(shard))
             || self.copies.lock().values().any(|copy| copy.contains(needle))
     }
 }

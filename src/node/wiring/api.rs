@@ -13,6 +13,7 @@ use crate::api::{ApiService, DOCUMENT, NativeApi, RenderMetrics, RequestObserver
 use crate::catalog::key_usage::RateLimiter;
 use crate::config::ClusterConfig;
 use crate::erasure::Erasures;
+use crate::model::lifecycle::Day;
 use crate::model::limits;
 use crate::node::wiring::consumers::LogConsumers;
 use crate::node::wiring::coordinator::Coordinator;
@@ -52,6 +53,7 @@ pub(crate) fn build(
         dns: config.dns.clone(),
         s3_global_names: config.objects.global_names,
         s3_acls: config.objects.acls,
+        lifecycle_day: Day(config.objects.lifecycle_day),
         sinks: config.sinks.clone(),
     });
     let residency = Residency {

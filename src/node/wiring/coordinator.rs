@@ -53,6 +53,7 @@ use crate::coordinator::usage::UsageRefresher;
 use crate::coordinator::writer::Writer;
 use crate::health::status::RequestTotalsFn;
 use crate::node::wiring::handles::Handles;
+use crate::packs::PackReader;
 use crate::partition::PartitionHandle;
 use crate::peers::PeerConnections;
 use crate::peers::placements::PlacementListeners;
@@ -84,6 +85,7 @@ pub(crate) struct CoordinatorParts {
     pub(crate) shippers: Arc<Shippers>,
     pub(crate) region_table: Arc<RegionTable>,
     pub(crate) raft: Option<RaftHandles>,
+    pub(crate) packs: Arc<PackReader>,
     pub(crate) max_staleness: Duration,
     pub(crate) max_clock_drift: Duration,
     pub(crate) credentials: CredentialsFn,
@@ -136,7 +138,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let (handles, shippers, raft) = (parts.handles, parts.shippers, parts.raft);
     let (credentials, configuration, encryption) = (parts.credentials, parts.configuration, parts.encryption);
     let (request_totals, local_peers) = (parts.request_totals, parts.local_peers);
-    let (max_staleness, region_table) = (parts.max_staleness, parts.region_table);
+    let (max_staleness, region_table, packs) = (parts.max_staleness, parts.region_table, parts.packs);
     let router = raft.as_ref().map(|raft| Arc::clone(&raft.router));
     let read_index = raft.as_ref().map(|raft| Arc::clone(&raft.reads));
     let leader_writes = raft.as_ref().map(|raft| Arc::clone(&raft.writes));
@@ -225,7 +227,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let inspector = component!(Inspector: node.{identity, status}, credentials, request_totals, executor);
     let engines = Arc::clone(&node.operations.node_admins);
     let node_admin = component!(NodeAdmin:
-        node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines);
+        node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs);
     let membership = component!(Membership:
         node.{identity, clock, peers, nodes, groups},
         region_table, raft, replicas, agreement, executor, inspector);
@@ -236,7 +238,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, peers, namespaces}, membership, global_quorum, placement_listeners);
     let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub});
     let local_chunks = component!(LocalChunks:
-        node.{identity, clock, chunks, peers, groups, partitions, admissions, quotas, violations});
+        node.{identity, clock, chunks, peers, groups, partitions, admissions, quotas, violations}, packs);
     let chunk_replicator = component!(ChunkReplicator:
         node.{identity, database, peers, nodes}, raft, local_chunks);
     let obstacles = Arc::default();

@@ -6,6 +6,7 @@ use crate::erasure::{self, Deleter, ErasureRecords, Erasures, Purger};
 use crate::node::wiring::coordinator::Coordinator;
 use crate::node::wiring::handles::Handles;
 use crate::objects::Sweeper;
+use crate::packs::Compactor;
 use crate::partition::PartitionHandle;
 use crate::region::RaftHandles;
 use crate::supervision::Supervisor;
@@ -41,6 +42,7 @@ pub(crate) fn build(node: &Handles, coordinator: &Coordinator, raft: Option<&Raf
 pub(crate) struct ErasureParts {
     pub(crate) erasures: Arc<Erasures>,
     pub(crate) sweeper: Arc<Sweeper>,
+    pub(crate) compactor: Compactor,
     pub(crate) handles: Arc<[PartitionHandle]>,
     pub(crate) raft: Option<RaftHandles>,
 }
@@ -61,6 +63,7 @@ pub(crate) fn start(node: &Handles, coordinator: &Coordinator, parts: ErasurePar
         chunks: Arc::clone(&node.chunks),
         replicas: Arc::clone(&coordinator.replicas),
         sweeper: parts.sweeper,
+        compactor: parts.compactor,
         handles: parts.handles,
         raft_logs: parts.raft.map(|raft| raft.logs),
     };

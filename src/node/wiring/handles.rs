@@ -27,10 +27,12 @@ use crate::model::replication::resync::ResyncProgress;
 use crate::model::tick::Tick;
 use crate::node::placements::{Engines, ParentEngine};
 use crate::node::wiring::operations::Operations;
+use crate::packs::StorageStats;
 use crate::peers::request_handler::RequestHandlerSlot;
 use crate::ports::chunks::ChunkStore;
 use crate::ports::clock::ClusterClock;
 use crate::ports::entropy::Entropy;
+use crate::ports::shards::ShardStore;
 use crate::storage::partition::ReadError;
 use crate::storage::{Database, NodeChunks};
 use crate::supervision::Registry;
@@ -62,6 +64,8 @@ pub struct Handles {
     pub hybrid_clock: Arc<HybridClock>,
     pub database: Database,
     pub chunks: Arc<NodeChunks>,
+    pub shards: Arc<dyn ShardStore>,
+    pub storage_stats: Arc<StorageStats>,
     pub local_replica: Arc<LocalReplica>,
     pub peers: Arc<PeerRegions>,
     pub pauses: Arc<PauseTable>,
@@ -116,6 +120,7 @@ pub(crate) struct HandleParts {
     pub(crate) started_at: Tick,
     pub(crate) entropy: Arc<dyn Entropy>,
     pub(crate) chunks: Arc<dyn ChunkStore>,
+    pub(crate) shards: Arc<dyn ShardStore>,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) pauses: LinkPauses,
     pub(crate) is_replica_id_confirmed: bool,
@@ -151,7 +156,11 @@ impl Handles {
         let global = global.as_deref();
         let admissions = global.map(|global| global.admissions.for_placement());
         let admissions = Arc::new(admissions.unwrap_or_default());
-        let chunks = Arc::new(NodeChunks::new(parts.chunks, database.clone()));
+        let chunks = Arc::new(NodeChunks::new(
+            parts.chunks,
+            database.clone(),
+            Arc::<ClusterClock>::clone(&clock),
+        ));
         let partitions = Arc::new(PartitionTable::new(identity.partitions));
         let peers = parts.peers;
         let local_replica = Arc::new(LocalReplica::new(
@@ -269,6 +278,8 @@ impl Handles {
             clock,
             database,
             chunks,
+            shards: parts.shards,
+            storage_stats: Arc::default(),
             local_replica,
             peers,
             nodes,

@@ -10,6 +10,7 @@ pub(crate) mod metrics;
 pub(crate) mod net;
 pub(crate) mod objects;
 pub(crate) mod operations;
+pub(crate) mod packs;
 pub(crate) mod partition;
 pub(crate) mod region;
 pub(crate) mod replication;

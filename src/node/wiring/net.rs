@@ -1,4 +1,4 @@
-//! Wiring of the QUIC endpoint, the HTTPS certificate and the writer threads.
+//! Wiring of the QUIC endpoint, the HTTPS certificate, the writer threads and the disk checks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,13 +8,15 @@ use crate::config::ClusterConfig;
 use crate::node::options::NodeOptions;
 use crate::node::servers::resolve;
 use crate::node::start_error::StartError;
-use crate::storage::{CommitterThread, FileChunks};
-use crate::supervision::{Spec, Supervisor};
+use crate::storage::{CommitterThread, Disks, FileChunks};
+use crate::supervision::{Schedule, Spec, Supervisor};
 use crate::transport::certificates::{CertificateDir, HttpsCertificate, NodeName};
 use crate::transport::{BindError, QuicConfig, QuicNetwork};
 
 /// Time that a reload waits for the node's QUIC port to be released.
 const PORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A check reads one small file per disk.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Adds the writer threads to the tree. The audit writer is not critical, because data requests
 /// succeed without it.
@@ -27,6 +29,20 @@ pub(in crate::node) fn watch_threads(
     storage.watch_thread(Spec::new("committer").critical(), committer.thread_exit());
     storage.watch_thread(Spec::new("chunk-writer").critical(), chunks.thread_exit());
     storage.watch_thread(Spec::new("audit-writer"), audit.thread_exit());
+}
+
+/// Checks the markers and the free space of the node's disks periodically.
+pub(in crate::node) fn watch_disks(disks: &Disks, storage: &Supervisor) {
+    let check = |disks: Disks, _| async move {
+        disks.check().await;
+        Ok(())
+    };
+    storage.spawn_periodic(
+        Spec::new("disk-check"),
+        Schedule::every(DISK_CHECK_INTERVAL),
+        disks.clone(),
+        check,
+    );
 }
 
 /// Loads the HTTPS certificate, if configured, and watches its files for changes.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::RwLock;
 
 use crate::api::s3;
-use crate::config::ClusterConfig;
+use crate::config::{ClusterConfig, ObjectsOptions};
 use crate::node::wiring::coordinator::Coordinator;
 use crate::node::wiring::handles::Handles;
 use crate::objects::{
@@ -85,7 +85,7 @@ pub(crate) fn start(
         running: RwLock::default(),
     });
     Arc::clone(&sweeper).start(supervisor);
-    let lifecycle = Arc::new(lifecycle(node, coordinator));
+    let lifecycle = Arc::new(lifecycle(node, coordinator, cluster.objects.clone()));
     Arc::clone(&lifecycle).start(cluster.objects.lifecycle_interval, supervisor);
     OrphanedUploads::start(lifecycle, Arc::clone(&node.namespaces), supervisor);
     let (chunks, interval) = (Arc::clone(&node.chunks), cluster.storage.scrub_interval);
@@ -109,7 +109,7 @@ pub(crate) fn garbage_collector(
     }
 }
 
-pub(crate) fn lifecycle(node: &Handles, coordinator: &Coordinator) -> Lifecycle {
+pub(crate) fn lifecycle(node: &Handles, coordinator: &Coordinator, options: ObjectsOptions) -> Lifecycle {
     let expirer = Expirer {
         identity: node.identity,
         executor: Arc::clone(&coordinator.executor),
@@ -127,6 +127,7 @@ pub(crate) fn lifecycle(node: &Handles, coordinator: &Coordinator) -> Lifecycle 
         admissions: Arc::clone(&node.admissions),
         counters: Arc::clone(&node.counters),
         expirer,
+        options,
         parse_rules: s3::lifecycle::rules,
     }
 }

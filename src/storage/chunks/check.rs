@@ -1,18 +1,18 @@
 //! Offline check of a node's segments against their index.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::reader::Reader;
-use super::{CHUNKS_DIR, recovery};
+use super::recovery;
 use crate::model::hlc::WallTime;
 use crate::model::object::ChunkId;
 use crate::ports::chunks::ChunkError;
 use crate::ports::store::{Store, StoreError};
 use crate::storage::cipher::Cipher;
+use crate::storage::disks::Disks;
 use crate::wire::chunks::SegmentNumber;
 
 /// Reads every chunk in a data directory and calls `visit` with the chunk's ID, the time of its
@@ -21,13 +21,12 @@ use crate::wire::chunks::SegmentNumber;
 /// # Errors
 /// Fails if the directory cannot be read, index recovery fails or `visit` fails.
 pub(in crate::storage) fn check_chunks(
-    data: &Path,
+    disks: Disks,
     store: Arc<dyn Store>,
     cipher: Option<Arc<Cipher>>,
     mut visit: impl FnMut(ChunkId, WallTime, Result<Option<Bytes>, ChunkError>) -> Result<(), StoreError>,
 ) -> Result<Vec<String>, StoreError> {
-    let dir = data.join(CHUNKS_DIR);
-    let reader = Reader::new(&dir, recovery::open(&dir, store, cipher)?.index);
+    let reader = Reader::new(recovery::open(disks, store, cipher)?.index);
     // Chunk count and total bytes per segment.
     let mut found: BTreeMap<SegmentNumber, (u64, u64)> = BTreeMap::new();
     let mut after = None;
@@ -42,7 +41,7 @@ pub(in crate::storage) fn check_chunks(
             }
             let (chunks, bytes) = found.entry(location.segment).or_default();
             *chunks += 1;
-            *bytes += u64::from(location.len);
+            *bytes += u64::from(location.size.stored_len);
         }
     }
     let recorded = reader.index.segments().into_iter();

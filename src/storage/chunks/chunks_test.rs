@@ -1,7 +1,7 @@
 //! Tests for the segment file chunk store: crash recovery, corruption, full disks and compaction.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use futures_util::FutureExt as _;
 use tempfile::TempDir;
@@ -10,6 +10,7 @@ use tokio::time::timeout;
 use super::conformance::{self, ChunkStoreHarness, ManualClock, sample_bytes, unused};
 use super::*;
 use crate::ports::store::{Durability, Family, WriteSet};
+use crate::storage::disks::CHUNKS_DIRECTORY;
 use crate::storage::rocks_test_kit::{self, SmallVolume};
 use crate::storage::stopping_store::StoppingStore;
 use crate::storage::{MemoryStore, RocksStore};
@@ -21,7 +22,14 @@ const SEGMENT_BYTES: u64 = 10_000;
 
 fn open(data: &Path, store: &MemoryStore) -> FileChunks {
     let clock = Arc::new(ManualClock::default());
-    FileChunks::open_with(data, Arc::new(store.clone()), None, clock, SEGMENT_BYTES).unwrap()
+    FileChunks::open_with(
+        Disks::new(data, 0),
+        Arc::new(store.clone()),
+        None,
+        clock,
+        SEGMENT_BYTES,
+    )
+    .unwrap()
 }
 
 fn locate(store: &dyn Store, id: &ChunkId) -> ChunkLocation {
@@ -30,16 +38,21 @@ fn locate(store: &dyn Store, id: &ChunkId) -> ChunkLocation {
 }
 
 fn segment_path(data: &Path, segment: SegmentNumber) -> PathBuf {
-    segment::path(&data.join(CHUNKS_DIR), segment)
+    segment::path(&data.join(CHUNKS_DIRECTORY), segment)
 }
 
 /// Checks the chunk store and returns all corruption and accounting errors.
 fn findings(data: &Path, store: &MemoryStore) -> Vec<String> {
     let mut findings = Vec::new();
-    let miscounted = check_chunks(data, Arc::new(store.clone()), None, |_, _, read| {
-        findings.extend(read.err().map(|error| error.to_string()));
-        Ok(())
-    });
+    let miscounted = check_chunks(
+        Disks::new(data, 0),
+        Arc::new(store.clone()),
+        None,
+        |_, _, read| {
+            findings.extend(read.err().map(|error| error.to_string()));
+            Ok(())
+        },
+    );
     findings.extend(miscounted.unwrap());
     findings
 }
@@ -68,7 +81,8 @@ impl FileHarness {
             Arc::new(self.store.clone()),
             Arc::<ManualClock>::clone(&self.clock),
         );
-        let opened = FileChunks::open_with(self.data.path(), store, None, clock, SEGMENT_BYTES);
+        let opened =
+            FileChunks::open_with(Disks::new(self.data.path(), 0), store, None, clock, SEGMENT_BYTES);
         self.chunks = Some(Arc::new(opened.unwrap()));
     }
 }
@@ -134,7 +148,7 @@ async fn truncated_segment_keeps_all_complete_chunks() {
     for len in 0..=written.len() {
         // The index is lost too, so it is rebuilt from the file.
         let (data, store) = (tempfile::tempdir().unwrap(), MemoryStore::new());
-        fs::create_dir(data.path().join(CHUNKS_DIR)).unwrap();
+        fs::create_dir(data.path().join(CHUNKS_DIRECTORY)).unwrap();
         fs::write(segment_path(data.path(), SegmentNumber(1)), &written[..len]).unwrap();
         let chunks = open(data.path(), &store);
         let expected: Vec<bool> = ends.iter().map(|(_, end)| *end <= len).collect();
@@ -184,7 +198,8 @@ async fn chunks_survive_crash_at_any_index_write() {
             let (data, inner) = (tempfile::tempdir().unwrap(), MemoryStore::new());
             let store = StoppingStore::after(writes, Arc::new(inner.clone()));
             let clock = Arc::new(ManualClock::default());
-            let chunks = FileChunks::open_with(data.path(), store, None, clock, SEGMENT_BYTES).unwrap();
+            let chunks =
+                FileChunks::open_with(Disks::new(data.path(), 0), store, None, clock, SEGMENT_BYTES).unwrap();
             let mut expected = BTreeMap::new();
             let result = run_workload(&chunks, &mut expected).await;
             drop(chunks);
@@ -237,7 +252,7 @@ async fn compaction_reclaims_space_and_moves_live_chunks() {
     let after = chunks.usage();
     assert!(freed > 40_000 && after.disk_bytes < 30_000, "{freed}, {after:?}");
     assert_eq!((before.chunks, after.chunks), (60, 10));
-    let files = segment::numbers(&harness.data.path().join(CHUNKS_DIR)).unwrap();
+    let files = segment::numbers(&harness.data.path().join(CHUNKS_DIRECTORY)).unwrap();
     assert!(files.len() <= 3, "{files:?}");
     for (id, bytes) in retained {
         assert_eq!(chunks.get(id).await.unwrap().as_ref(), Some(bytes));
@@ -330,7 +345,8 @@ async fn full_disk_rejects_puts_but_allows_removal_and_compaction() {
     let (store, _) = rocks_test_kit::open(data.path());
     let store = Arc::new(store);
     let (shared, clock) = (Arc::<RocksStore>::clone(&store), Arc::new(ManualClock::default()));
-    let chunks = FileChunks::open_with(data.path(), shared, None, clock, SEGMENT_BYTES).unwrap();
+    let chunks =
+        FileChunks::open_with(Disks::new(data.path(), 0), shared, None, clock, SEGMENT_BYTES).unwrap();
     let (mut retained, mut removed) = (Vec::new(), Vec::new());
     for number in 0..30 {
         let id = chunks.put(sample_bytes(number, 1000).into()).await.unwrap();
@@ -410,7 +426,7 @@ async fn old_segments_are_encrypted_and_modified_chunks_are_rejected() {
     let open_encrypted = || {
         let (cipher, clock) = (Arc::new(Cipher::new(&[1; 32])), Arc::new(ManualClock::default()));
         FileChunks::open_with(
-            data.path(),
+            Disks::new(data.path(), 0),
             Arc::new(store.clone()),
             Some(cipher),
             clock,
@@ -431,7 +447,7 @@ async fn old_segments_are_encrypted_and_modified_chunks_are_rejected() {
     assert_eq!(chunks.unencrypted_bytes(), 0);
     chunks.close();
     let chunks = open_encrypted();
-    for file in std::fs::read_dir(data.path().join(CHUNKS_DIR)).unwrap() {
+    for file in std::fs::read_dir(data.path().join(CHUNKS_DIRECTORY)).unwrap() {
         let bytes = std::fs::read(file.unwrap().path()).unwrap();
         assert!(
             bytes

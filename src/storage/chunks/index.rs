@@ -7,17 +7,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::segment;
 use crate::model::chunk::ChunkOwner;
 use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
 use crate::storage::cipher::Cipher;
+use crate::storage::disks::{CHUNKS_DIRECTORY, Disk, Disks};
 use crate::wire::chunks::{
     ChunkLocation, RecordHeader, SegmentNumber, SegmentUsage, decode_owner_bytes, encode_owner_bytes,
 };
@@ -26,7 +28,9 @@ use crate::wire::keys::chunks as keys;
 use crate::wire::keys::row::KeyRange;
 
 pub(super) struct Index {
-    dir: PathBuf,
+    pub(super) disks: Disks,
+    /// The disk of each segment whose file has been found.
+    homes: Mutex<BTreeMap<SegmentNumber, Arc<Disk>>>,
     store: Arc<dyn Store>,
     /// Encrypts new segments.
     pub(super) cipher: Option<Arc<Cipher>>,
@@ -35,14 +39,14 @@ pub(super) struct Index {
 }
 
 impl Index {
-    /// Loads the index for the segments in a directory.
     pub(super) fn load(
-        dir: &Path,
+        disks: Disks,
         store: Arc<dyn Store>,
         cipher: Option<Arc<Cipher>>,
     ) -> Result<Self, StoreError> {
         let index = Self {
-            dir: dir.to_owned(),
+            disks,
+            homes: Mutex::default(),
             store,
             cipher,
             segments: Mutex::default(),
@@ -65,6 +69,45 @@ impl Index {
 
     pub(super) fn store(&self) -> &dyn Store {
         self.store.as_ref()
+    }
+
+    /// Returns the directory for the segments on a disk.
+    pub(super) fn directory(&self, disk: &Disk) -> PathBuf {
+        self.disks.root(disk).join(CHUNKS_DIRECTORY)
+    }
+
+    /// Returns the disk of a segment, or `None` if the file is missing or the disk has failed.
+    pub(super) fn disk_of(&self, number: SegmentNumber) -> Option<Arc<Disk>> {
+        self.homes
+            .lock()
+            .get(&number)
+            .filter(|disk| disk.is_readable())
+            .cloned()
+    }
+
+    pub(super) fn path(&self, number: SegmentNumber) -> Option<PathBuf> {
+        Some(segment::path(&self.directory(&*self.disk_of(number)?), number))
+    }
+
+    pub(super) fn set_disks(&self, homes: BTreeMap<SegmentNumber, Arc<Disk>>) {
+        *self.homes.lock() = homes;
+    }
+
+    pub(super) fn set_disk(&self, number: SegmentNumber, disk: Arc<Disk>) {
+        self.homes.lock().insert(number, disk);
+    }
+
+    /// Returns the indexed segments that cannot be read.
+    pub(super) fn lost_segments(&self) -> BTreeSet<SegmentNumber> {
+        let numbers = self.segments().into_keys();
+        numbers.filter(|number| self.disk_of(*number).is_none()).collect()
+    }
+
+    /// Returns the segments on draining disks.
+    pub(super) fn draining_segments(&self) -> Vec<SegmentNumber> {
+        let is_draining =
+            |number: &SegmentNumber| self.disk_of(*number).is_some_and(|disk| disk.is_draining());
+        self.segments().into_keys().filter(is_draining).collect()
     }
 
     /// Returns the usage of every indexed segment.
@@ -153,6 +196,7 @@ impl Index {
         set.delete(Family::Chunks, &keys::segment(number));
         self.store.write(&[set], Durability::Synced)?;
         self.segments.lock().remove(&number);
+        self.homes.lock().remove(&number);
         Ok(())
     }
 
@@ -173,7 +217,7 @@ impl Index {
 
     fn decoded<T>(&self, decoded: Result<T, DecodeError>) -> Result<T, StoreError> {
         decoded.map_err(|error| StoreError::Corrupted {
-            path: self.dir.clone(),
+            path: self.disks.data_root(),
             detail: error.to_string(),
         })
     }
@@ -208,11 +252,11 @@ impl IndexBatch<'_> {
         let usage = self.segment(segment);
         usage.end = offset + record.record_bytes(usage.is_encrypted);
         let (before, put_at) = (self.location(&record.id)?, record.put_at);
-        let location = match record.len {
-            Some(len) => Some(ChunkLocation {
+        let location = match record.size {
+            Some(size) => Some(ChunkLocation {
                 segment,
                 offset,
-                len,
+                size,
                 put_at,
             }),
             // A timestamp-only record does not resurrect a removed chunk.
@@ -231,15 +275,16 @@ impl IndexBatch<'_> {
         if let Some(before) = before {
             let source = self.segment(before.segment);
             source.chunks = source.chunks.saturating_sub(1);
-            source.bytes = source.bytes.saturating_sub(u64::from(before.len));
+            source.bytes = source.bytes.saturating_sub(u64::from(before.size.stored_len));
         }
         if let Some(after) = after {
             let target = self.segment(after.segment);
             target.chunks += 1;
-            target.bytes += u64::from(after.len);
+            target.bytes += u64::from(after.size.stored_len);
         }
-        let charge =
-            |location: ChunkLocation| i64::from(location.len) + limits::CHUNK_OVERHEAD_BYTES.cast_signed();
+        let charge = |location: ChunkLocation| {
+            i64::from(location.size.len) + limits::CHUNK_OVERHEAD_BYTES.cast_signed()
+        };
         *self.owners.entry(id.owner()).or_default() += after.map_or(0, charge) - before.map_or(0, charge);
         self.locations.insert(id, after);
     }

@@ -17,9 +17,12 @@ use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::object::ChunkId;
-use crate::ports::chunks::{ChunkError, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, IsUsed};
+use crate::ports::chunks::{
+    ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, IsUsed,
+};
 use crate::ports::clock::Clock;
 use crate::ports::store::StoreError;
+use crate::wire::chunks::ChunkSize;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Corruption {
@@ -95,6 +98,11 @@ impl ChunkMemory {
             .values()
             .map(|stored| stored.bytes.clone())
             .collect()
+    }
+
+    /// Simulates the replacement of the disk.
+    pub fn clear(&self) {
+        self.0.lock().chunks.clear();
     }
 
     /// Injects corruption into a chunk, if it exists.
@@ -211,6 +219,16 @@ impl ChunkStore for MemoryChunks {
 
     async fn shred(&self) -> Result<(), ChunkError> {
         Ok(())
+    }
+
+    async fn describe(&self, ids: &[ChunkId]) -> Result<Vec<Option<ChunkInfo>>, ChunkError> {
+        let state = self.memory.0.lock();
+        let describe = |stored: &Stored| {
+            let len = stored.bytes.len() as u32;
+            let (size, age) = (ChunkSize { len, stored_len: len }, self.clock.age(stored.put_at));
+            ChunkInfo { size, age }
+        };
+        Ok(ids.iter().map(|id| state.chunks.get(id).map(describe)).collect())
     }
 
     async fn verify_some(&self, after: Option<ChunkId>, bytes_max: u64) -> Result<ChunkPage, ChunkError> {

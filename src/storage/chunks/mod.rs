@@ -23,7 +23,6 @@ mod writer;
 pub(super) mod conformance;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -41,10 +40,14 @@ use self::writer::Writer;
 use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::limits;
 use crate::model::object::ChunkId;
-use crate::ports::chunks::{ChunkError, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, IsUsed};
+use crate::ports::chunks::{
+    ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, DiskChanges, IsUsed,
+};
 use crate::ports::clock::Clock;
 use crate::ports::store::{Store, StoreError};
 use crate::storage::cipher::Cipher;
+use crate::storage::compression::{compress, is_compressible};
+use crate::storage::disks::{Disks, store_error};
 use crate::supervision::{ThreadExit, spawn_thread};
 use crate::wire::chunks::{ChunkLocation, SegmentNumber};
 
@@ -52,14 +55,14 @@ pub(super) use check::check_chunks;
 #[cfg(any(test, feature = "testing"))]
 pub use memory::{ChunkMemory, MemoryChunks};
 
-/// Subdirectory of the data directory that holds the segments.
-const CHUNKS_DIR: &str = "chunks";
-
 /// Number of segments that an erasure or the encryption of old data rewrites per scan of the index.
 /// Bounds the memory for the locations of their chunks.
 const REWRITTEN_SEGMENTS_MAX: usize = 16;
 
-/// File-backed chunk store for one data directory. Flushes queued writes on drop.
+/// Number of segments that are moved off a draining disk between checks for lost segments.
+const DRAINED_SEGMENTS_MAX: usize = 4;
+
+/// File-backed chunk store of one engine. Flushes queued writes on drop.
 pub struct FileChunks {
     reader: Arc<Reader>,
     queue: Arc<Queue>,
@@ -69,49 +72,54 @@ pub struct FileChunks {
     reads: Arc<Semaphore>,
     thread: Mutex<Option<JoinHandle<()>>>,
     exit: ThreadExit,
+    clock: PutClock,
+    /// The zstd level for new chunks, or 0 to store them uncompressed.
+    compression_level: i32,
 }
 
 impl FileChunks {
-    /// Opens the chunk store in the data directory `data`, with its index in `store`. Blocks on
-    /// disk I/O. With `cipher`, new segments are encrypted.
+    /// Opens the chunk store on `disks`, with its index in `store`. Blocks on disk I/O. With
+    /// `cipher`, new segments are encrypted.
     ///
     /// # Errors
     /// Same as [`Store::get`] and [`Store::write`].
     pub fn open(
-        data: &Path,
+        disks: Disks,
         store: Arc<dyn Store>,
         cipher: Option<Arc<Cipher>>,
         clock: Arc<dyn Clock>,
     ) -> Result<Self, StoreError> {
-        Self::open_with(data, store, cipher, clock, limits::CHUNK_SEGMENT_BYTES)
+        Self::open_with(disks, store, cipher, clock, limits::CHUNK_SEGMENT_BYTES)
     }
 
     fn open_with(
-        data: &Path,
+        disks: Disks,
         store: Arc<dyn Store>,
         cipher: Option<Arc<Cipher>>,
         clock: Arc<dyn Clock>,
         segment_bytes: u64,
     ) -> Result<Self, StoreError> {
-        let dir = data.join(CHUNKS_DIR);
+        let (dir, clock) = (disks.data_root(), PutClock::new(clock));
         // Read the generation before the index, so that any later reopen is detected.
         let generation = store.generation();
-        let opened = recovery::open(&dir, store, cipher)?;
-        let reader = Arc::new(Reader::new(&dir, opened.index));
+        let opened = recovery::open(disks, store, cipher)?;
+        let reader = Arc::new(Reader::new(opened.index));
         let (queue, pins) = (Arc::new(Queue::new()), Arc::<ChunkPins>::default());
         let writer = Writer {
             reader: Arc::clone(&reader),
             pins: Arc::clone(&pins),
             queue: Arc::clone(&queue),
-            clock: PutClock::new(clock),
+            clock: clock.clone(),
             segment: opened.segment,
             newest: opened.newest,
             segment_bytes,
             generation,
             removing: Vec::new(),
+            lost: reader.index.lost_segments(),
+            scanned: Vec::new(),
         };
         let spawned = spawn_thread("chunks", move || writer.run());
-        let (thread, exit) = spawned.map_err(|error| segment::store_error(&dir, &error))?;
+        let (thread, exit) = spawned.map_err(|error| store_error(&dir, &error))?;
         Ok(Self {
             reader,
             queue,
@@ -120,7 +128,16 @@ impl FileChunks {
             reads: Arc::new(Semaphore::new(limits::CHUNK_READS_MAX)),
             thread: Mutex::new(Some(thread)),
             exit,
+            clock,
+            compression_level: 0,
         })
+    }
+
+    /// Compresses new chunks with the given zstd level, unless it is 0.
+    #[must_use]
+    pub fn with_compression(mut self, level: i32) -> Self {
+        self.compression_level = level;
+        self
     }
 
     /// Returns the signal through which a supervisor watches the writer thread.
@@ -144,11 +161,20 @@ impl FileChunks {
     /// # Errors
     /// Returns [`ChunkError::Store`] if a read or write fails.
     pub async fn encrypt_some(&self) -> Result<(), ChunkError> {
-        let mut segments = self.run(Writer::seal_unencrypted_segments).await?;
+        let segments = self.reader.index.awaiting_encryption().into_iter();
+        let segments = segments.map(|(number, _)| number).collect();
+        self.rewrite_some(segments, REWRITTEN_SEGMENTS_MAX)
+            .await
+            .map(drop)
+    }
+
+    /// Rewrites up to `count` of the sorted `segments`. Returns the bytes freed.
+    async fn rewrite_some(&self, segments: Vec<SegmentNumber>, count: usize) -> Result<u64, ChunkError> {
+        let mut segments = self.run(|writer| writer.seal(segments)).await?;
         let corrupt = self.reader.corrupt_segments();
         segments.sort_by_key(|number| corrupt.contains(number));
-        segments.truncate(REWRITTEN_SEGMENTS_MAX);
-        self.compact_segments(segments).await.map(drop)
+        segments.truncate(count);
+        self.compact_segments(segments).await
     }
 
     /// Stops accepting writes and waits for the queue to drain.
@@ -187,7 +213,7 @@ impl FileChunks {
         let done = reading.await.flatten();
         done.unwrap_or_else(|error| {
             Err(ChunkError::Store(StoreError::Engine {
-                path: self.reader.dir().to_owned(),
+                path: self.reader.index.disks.data_root(),
                 detail: error.to_string(),
             }))
         })
@@ -204,6 +230,14 @@ impl FileChunks {
             bytes.len() <= limits::CHUNK_BYTES_MAX,
             "the chunk exceeds the maximum size"
         );
+        let (len, level) = (
+            u32::try_from(bytes.len()).expect("checked above"),
+            self.compression_level,
+        );
+        let bytes = match is_compressible(&bytes, level) {
+            true => self.read(move |_| Ok(compress(&bytes, level))).await?,
+            false => bytes,
+        };
         let permits = bytes.len().max(limits::CHUNK_QUEUE_BYTES_MIN);
         let permits = u32::try_from(permits).expect("a chunk is at most one megabyte");
         let permit = Arc::clone(&self.queue_capacity).acquire_many_owned(permits).await;
@@ -211,6 +245,7 @@ impl FileChunks {
         self.queue.put(Put {
             id,
             bytes,
+            len,
             moved_from,
             done,
             _permit: permit.expect("the semaphore is never closed"),
@@ -234,11 +269,16 @@ impl FileChunks {
     /// Moves the live chunks out of sealed segments and deletes the files. Returns the bytes freed.
     async fn compact_segments(&self, segments: Vec<SegmentNumber>) -> Result<u64, ChunkError> {
         let (mut after, mut moves) = (None, BTreeMap::<_, Vec<_>>::new());
-        while !segments.is_empty() {
+        let usage = self.reader.index.segments();
+        let mut has_more = segments
+            .iter()
+            .any(|number| usage.get(number).is_some_and(|used| used.chunks > 0));
+        // The scan reads the whole index, so it is skipped if there is nothing to move.
+        while has_more {
             let page = self.read(move |reader| Ok(reader.index.page(after.as_ref())?));
             let page = page.await?;
-            let Some((last, _)) = page.last() else { break };
-            after = Some(*last);
+            after = page.last().map(|(last, _)| *last);
+            has_more = after.is_some();
             for (id, location) in page {
                 if segments.contains(&location.segment) {
                     moves.entry(location.segment).or_default().push((id, location));
@@ -360,10 +400,7 @@ impl ChunkStore for FileChunks {
         for batch in segments.chunks(REWRITTEN_SEGMENTS_MAX) {
             self.compact_segments(batch.to_vec()).await?;
         }
-        let mut paths = segments
-            .iter()
-            .map(|number| segment::path(self.reader.dir(), *number));
-        match paths.find(|path| path.try_exists().unwrap_or(true)) {
+        match segments.iter().find_map(|number| self.reader.index.path(*number)) {
             None => Ok(()),
             Some(path) => Err(ChunkError::Store(StoreError::Engine {
                 path,
@@ -373,6 +410,33 @@ impl ChunkStore for FileChunks {
         }
     }
 
+    async fn describe(&self, ids: &[ChunkId]) -> Result<Vec<Option<ChunkInfo>>, ChunkError> {
+        let (ids, clock) = (ids.to_vec(), self.clock.clone());
+        self.read(move |reader| {
+            let describe = |id| {
+                Ok(reader.index.location(id)?.map(|location| ChunkInfo {
+                    size: location.size,
+                    age: clock.age(location.put_at),
+                }))
+            };
+            ids.iter().map(describe).collect()
+        })
+        .await
+    }
+
+    async fn follow_disks(&self) -> Result<DiskChanges, ChunkError> {
+        let has_lost_chunks = self.run(Writer::rescan).await?;
+        let draining = self.reader.index.draining_segments();
+        // A loss is reported first, because moving chunks may fail.
+        let is_moving = !has_lost_chunks
+            && !draining.is_empty()
+            && self.rewrite_some(draining, DRAINED_SEGMENTS_MAX).await? > 0;
+        Ok(DiskChanges {
+            has_lost_chunks,
+            is_moving,
+        })
+    }
+
     async fn verify_some(&self, after: Option<ChunkId>, bytes_max: u64) -> Result<ChunkPage, ChunkError> {
         self.read(move |reader| reader.verify(after, bytes_max)).await
     }
@@ -380,7 +444,10 @@ impl ChunkStore for FileChunks {
     fn usage(&self) -> ChunkUsage {
         let segments = self.reader.index.segments();
         let mut usage = ChunkUsage::default();
-        for used in segments.values() {
+        for (_, used) in segments
+            .iter()
+            .filter(|(number, _)| self.reader.index.disk_of(**number).is_some())
+        {
             usage.chunks += used.chunks;
             usage.bytes += used.bytes;
             usage.disk_bytes += used.end;

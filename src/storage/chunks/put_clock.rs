@@ -9,6 +9,7 @@ use crate::ports::clock::Clock;
 
 /// A clock that starts at the current wall time and then advances monotonically. Adjusting the
 /// system clock therefore cannot make a recently written chunk appear old.
+#[derive(Clone)]
 pub(super) struct PutClock {
     clock: Arc<dyn Clock>,
     start_time: WallTime,
@@ -27,6 +28,11 @@ impl PutClock {
     pub(super) fn now(&self) -> WallTime {
         self.start_time
             .plus(self.clock.tick().duration_since(self.start_tick))
+    }
+
+    /// Returns the time since `put_at`.
+    pub(super) fn age(&self, put_at: WallTime) -> Duration {
+        Duration::from_millis(self.now().millis_since(put_at))
     }
 
     /// Returns whether at least `idle` has passed since `put_at`.

@@ -25,7 +25,10 @@ const IMMEDIATE_BATCHES: u32 = 15;
 /// A chunk to be stored.
 pub(super) struct Put {
     pub(super) id: ChunkId,
+    /// The chunk in its stored form, which may be compressed.
     pub(super) bytes: Bytes,
+    /// Size of the chunk before compression.
+    pub(super) len: u32,
     /// The chunk's old location, if compaction is moving the chunk. The move is skipped if the
     /// chunk is no longer at that location.
     pub(super) moved_from: Option<ChunkLocation>,
@@ -195,6 +198,7 @@ mod tests {
         let added = queue.put(Put {
             id: ChunkId::in_default_scope(b""),
             bytes: Bytes::from(vec![0; len]),
+            len: 0,
             moved_from: None,
             done: oneshot::channel().0,
             _permit: semaphore.try_acquire_owned().unwrap(),

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -15,37 +15,34 @@ use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::ports::chunks::{ChunkError, ChunkPage};
 use crate::ports::store::StoreError;
+use crate::storage::disks::store_error;
 use crate::wire::chunks::{ChunkLocation, SegmentNumber};
 
 pub(super) struct Reader {
-    dir: PathBuf,
     pub(super) index: Index,
     /// Segment and offset of each record found to be corrupt.
     corrupt: Mutex<BTreeSet<(SegmentNumber, u64)>>,
 }
 
 impl Reader {
-    pub(super) fn new(dir: &Path, index: Index) -> Self {
+    pub(super) fn new(index: Index) -> Self {
         Self {
-            dir: dir.to_owned(),
             index,
             corrupt: Mutex::default(),
         }
     }
 
-    pub(super) fn dir(&self) -> &Path {
-        &self.dir
-    }
-
-    /// Returns whether the record at `location` is known to be corrupt.
+    /// Returns whether the record at `location` is known to be corrupt or lost.
     pub(super) fn is_corrupt(&self, location: &ChunkLocation) -> bool {
-        self.corrupt.lock().contains(&(location.segment, location.offset))
+        self.index.disk_of(location.segment).is_none()
+            || self.corrupt.lock().contains(&(location.segment, location.offset))
     }
 
-    /// Returns the segments with known corruption.
+    /// Returns the segments that are lost or have known corruption.
     pub(super) fn corrupt_segments(&self) -> BTreeSet<SegmentNumber> {
-        let corrupt = self.corrupt.lock();
-        corrupt.iter().map(|(segment, _)| *segment).collect()
+        let mut segments = self.index.lost_segments();
+        segments.extend(self.corrupt.lock().iter().map(|(segment, _)| *segment));
+        segments
     }
 
     /// Clears the corruption records of a deleted segment.
@@ -69,7 +66,7 @@ impl Reader {
                 read => drop(read?),
             }
             next = Some(id);
-            bytes += u64::from(location.len);
+            bytes += u64::from(location.size.stored_len);
             if bytes >= bytes_max {
                 break;
             }
@@ -81,7 +78,8 @@ impl Reader {
     pub(super) fn read(&self, id: &ChunkId) -> Result<Option<Bytes>, ChunkError> {
         let mut missing = None;
         while let Some(location) = self.index.location(id)? {
-            match File::open(segment::path(&self.dir, location.segment)) {
+            let path = self.index.path(location.segment);
+            match path.as_ref().map_or(Err(ErrorKind::NotFound.into()), File::open) {
                 Ok(file) => match self.read_at(&file, id, &location) {
                     // Compaction has moved the chunk, and the index may no longer record whether
                     // the old segment is encrypted.
@@ -89,7 +87,7 @@ impl Reader {
                     read => return read.map(Some),
                 },
                 Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(segment::store_error(&self.dir, &error).into());
+                    return Err(store_error(&path.unwrap_or_default(), &error).into());
                 }
                 Err(_) if missing == Some(location.segment) => {
                     return Err(self.record_corruption(id, &location, "the file is missing"));
@@ -125,11 +123,12 @@ impl Reader {
     }
 
     fn record_corruption(&self, id: &ChunkId, location: &ChunkLocation, cause: &str) -> ChunkError {
-        let mut corrupt = self.corrupt.lock();
-        if corrupt.len() < limits::CORRUPT_CHUNKS_MAX {
+        let (path, mut corrupt) = (self.index.path(location.segment), self.corrupt.lock());
+        // The chunks of a lost segment are intact again if its disk returns.
+        if path.is_some() && corrupt.len() < limits::CORRUPT_CHUNKS_MAX {
             corrupt.insert((location.segment, location.offset));
         }
-        let file = segment::path(&self.dir, location.segment);
+        let file = path.unwrap_or_else(|| segment::path(&PathBuf::new(), location.segment));
         ChunkError::Corrupt {
             id: *id,
             detail: format!("{}, byte {}: {cause}", file.display(), location.offset),

@@ -4,15 +4,17 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::io::{pread, retry_on_intr};
 
-use crate::ports::store::StoreError;
 use crate::storage::cipher::Cipher;
+use crate::storage::compression::decompress;
+use crate::storage::disks::Disk;
 use crate::wire::chunks::{RecordHeader, SEALED_OVERHEAD_BYTES, SegmentHeader, SegmentNumber};
 
 const EXTENSION: &str = "segment";
@@ -20,22 +22,6 @@ const EXTENSION: &str = "segment";
 const HEADER_CONTEXT: &[u8] = b"chunk header";
 /// Small chunks are copied into a buffer of this size and written together in one system call.
 const COPIED_BYTES_MAX: usize = 64 * 1024;
-
-/// Converts a file system error into a store error.
-pub(super) fn store_error(dir: &Path, error: &io::Error) -> StoreError {
-    let path = dir.to_owned();
-    match error.kind() {
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StoreError::DiskFull {
-            free_bytes: 0,
-            reserve_bytes: 0,
-            path,
-        },
-        _ => StoreError::Engine {
-            path,
-            detail: error.to_string(),
-        },
-    }
-}
 
 /// Returns the path of a segment file.
 pub(super) fn path(dir: &Path, number: SegmentNumber) -> PathBuf {
@@ -64,6 +50,7 @@ pub(super) fn numbers(dir: &Path) -> io::Result<BTreeSet<SegmentNumber>> {
 /// The segment that new chunks are appended to.
 pub(super) struct OpenSegment {
     pub(super) number: SegmentNumber,
+    pub(super) disk: Arc<Disk>,
     file: File,
     /// End offset of the durable data.
     end: u64,
@@ -73,17 +60,19 @@ pub(super) struct OpenSegment {
 
 impl OpenSegment {
     /// Creates a segment, and the directory if necessary. `number` must not be in use.
-    pub(super) fn create(dir: &Path, number: SegmentNumber) -> io::Result<Self> {
+    pub(super) fn create(disk: Arc<Disk>, dir: &Path, number: SegmentNumber) -> io::Result<Self> {
+        disk.check_mounted()?;
         fs::create_dir_all(dir)?;
         // Overwrite any file left by a failed attempt.
         let file = File::create(path(dir, number))?;
         file.write_all_at(&SegmentHeader(number).encode(), 0)?;
         file.sync_all()?;
-        for dir in [Some(dir), dir.parent()].into_iter().flatten() {
+        for dir in dir.ancestors().take_while(|dir| dir.starts_with(&disk.path)) {
             File::open(dir)?.sync_all()?;
         }
         Ok(Self {
             number,
+            disk,
             file,
             end: SegmentHeader::BYTES as u64,
             is_torn: false,
@@ -92,9 +81,10 @@ impl OpenSegment {
 
     /// Opens a segment for appending at `end`. The next append truncates any data after that
     /// offset.
-    pub(super) fn open(dir: &Path, number: SegmentNumber, end: u64) -> io::Result<Self> {
+    pub(super) fn open(disk: Arc<Disk>, dir: &Path, number: SegmentNumber, end: u64) -> io::Result<Self> {
         Ok(Self {
             number,
+            disk,
             file: File::options().write(true).open(path(dir, number))?,
             end,
             is_torn: true,
@@ -120,7 +110,7 @@ impl OpenSegment {
         for (header, bytes) in records {
             if let Some(cipher) = cipher {
                 cipher.seal(HEADER_CONTEXT, &header.encode(), &mut copied);
-                if header.len.is_some() {
+                if header.size.is_some() {
                     cipher.seal(&header.id.to_bytes(), bytes, &mut copied);
                 }
             } else {
@@ -140,6 +130,13 @@ impl OpenSegment {
         }
         self.file.write_all_at(&copied, at)?;
         self.file.sync_data()?;
+        // Writes to a deleted file succeed, but no reader could open it.
+        if self.file.metadata()?.nlink() == 0 {
+            return Err(io::Error::new(
+                ErrorKind::NotFound,
+                "the segment file has been deleted",
+            ));
+        }
         self.end = at + copied.len() as u64;
         self.is_torn = false;
         Ok(())
@@ -173,12 +170,23 @@ pub(super) fn read_bytes(
     header: &RecordHeader,
     cipher: Option<&Cipher>,
 ) -> io::Result<Option<Bytes>> {
-    let start = offset + RecordHeader { len: None, ..*header }.record_bytes(cipher.is_some());
-    let len = header.len.unwrap_or(0) as usize;
-    let bytes = read_decrypted(file, start, len, cipher, &header.id.to_bytes())?;
+    let start = offset
+        + RecordHeader {
+            size: None,
+            ..*header
+        }
+        .record_bytes(cipher.is_some());
+    let size = header.size.unwrap_or_default();
+    let stored = read_decrypted(
+        file,
+        start,
+        size.stored_len as usize,
+        cipher,
+        &header.id.to_bytes(),
+    )?;
+    let bytes = stored.and_then(|stored| decompress(stored.into(), size.len as usize));
     // Decryption has authenticated the data under its ID, so hashing it would add nothing.
-    let bytes = bytes.filter(|bytes| cipher.is_some() || header.id.matches(bytes));
-    Ok(bytes.map(Bytes::from))
+    Ok(bytes.filter(|bytes| cipher.is_some() || header.id.matches(bytes)))
 }
 
 /// Reads `len` bytes of plaintext. Returns `None` if the file ends first or authentication fails.

@@ -4,10 +4,12 @@
 //! A chunk is durable in its segment before it is indexed, and is indexed before the put is
 //! acknowledged.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 
@@ -15,16 +17,23 @@ use super::index::IndexBatch;
 use super::put_clock::PutClock;
 use super::queue::{Put, Queue, WorkItem};
 use super::reader::Reader;
-use super::segment::{self, OpenSegment};
+use super::recovery;
+use super::segment::OpenSegment;
 use crate::model::hlc::WallTime;
+use crate::model::limits;
 use crate::model::object::ChunkId;
+use crate::model::storage_class::Tier;
 use crate::ports::chunks::{ChunkPins, IsUsed};
 use crate::ports::store::{Durability, Store, StoreError};
-use crate::wire::chunks::{ChunkLocation, RecordHeader, SegmentHeader, SegmentNumber};
+use crate::storage::disks::{Disk, store_error};
+use crate::wire::chunks::{ChunkLocation, ChunkSize, RecordHeader, SegmentHeader, SegmentNumber};
 
 /// Sets the threshold for sealing the newest segment before it is full. Compacting the segment must
 /// free at least `1 / EARLY_SEAL_DIVISOR` of the size of a full segment.
 const EARLY_SEAL_DIVISOR: u64 = 16;
+
+/// Minimum garbage for which a nearly empty segment is sealed.
+const NEARLY_EMPTY_BYTES_MIN: u64 = 1024 * 1024;
 
 pub(super) struct Writer {
     pub(super) reader: Arc<Reader>,
@@ -42,6 +51,10 @@ pub(super) struct Writer {
     pub(super) generation: u64,
     /// Chunks selected for the most recent removal. Some of them may already have been deleted.
     pub(super) removing: Vec<ChunkId>,
+    /// The segments that were lost at the last scan.
+    pub(super) lost: BTreeSet<SegmentNumber>,
+    /// The segment directories and their modification times at the last scan.
+    pub(super) scanned: Vec<(PathBuf, Option<SystemTime>)>,
 }
 
 impl Drop for Writer {
@@ -66,22 +79,20 @@ impl Writer {
         self.reader.index.store()
     }
 
-    fn store_error(&self, error: &io::Error) -> StoreError {
-        segment::store_error(self.reader.dir(), error)
-    }
-
     fn put(&mut self, puts: Vec<Put>) {
         let (started, count) = (Instant::now(), puts.len());
         let new_bytes = puts.iter().filter(|put| put.moved_from.is_none());
         let new_bytes = new_bytes.map(|put| put.bytes.len() as u64).sum();
         let ready = self.recover();
-        let space_check = ready
-            .clone()
-            .and_then(|()| self.store().check_writable(new_bytes));
+        let space_check = ready.clone().and_then(|()| self.check_space(new_bytes));
         // Moves are accepted even on a full disk, because compaction frees space.
         let is_accepted = |put: &Put| space_check.is_ok() || (ready.is_ok() && put.moved_from.is_some());
         let (accepted, rejected): (Vec<_>, Vec<_>) = puts.into_iter().partition(is_accepted);
-        let written = self.write(&accepted);
+        let mut written = self.write(&accepted);
+        // A failed append closes the segment, so the second attempt can use another disk.
+        if written.is_err() && self.segment.is_none() {
+            written = self.write(&accepted);
+        }
         self.queue.on_batch_written(count, started.elapsed());
         // The receivers may have been dropped.
         for put in accepted {
@@ -90,6 +101,26 @@ impl Writer {
         for put in rejected {
             let _ = put.done.send(space_check.clone());
         }
+    }
+
+    /// Checks that some disk has room for `bytes`, and closes the open segment if its disk has not.
+    fn check_space(&mut self, bytes: u64) -> Result<(), StoreError> {
+        let disks = &self.reader.index.disks;
+        if disks.is_data_directory() {
+            return self.store().check_writable(bytes);
+        }
+        // Only the index entries are written to the data directory.
+        self.store().check_writable(1)?;
+        let has_room = |disk: &Disk| disk.is_writable() && disk.check_space(bytes).is_ok();
+        if !self
+            .segment
+            .as_ref()
+            .is_some_and(|segment| has_room(&segment.disk))
+        {
+            disks.select(Tier::Hot, bytes, 0)?;
+            self.segment = None;
+        }
+        Ok(())
     }
 
     fn write(&mut self, puts: &[Put]) -> Result<(), StoreError> {
@@ -107,14 +138,22 @@ impl Writer {
             };
             changes.add(segment.number, end, &header)?;
             end += header.record_bytes(cipher.is_some());
-            let bytes = header.len.map_or_else(Bytes::new, |_| put.bytes.clone());
+            let bytes = header.size.map_or_else(Bytes::new, |_| put.bytes.clone());
             records.push((header, bytes));
         }
         if records.is_empty() {
             return Ok(());
         }
-        let appended = segment.append(&records, cipher);
-        appended.map_err(|error| self.store_error(&error))?;
+        if let Err(error) = segment.append(&records, cipher) {
+            let is_deleted = error.kind() == ErrorKind::NotFound;
+            let error = match is_deleted {
+                true => store_error(&segment.disk.path, &error),
+                false => segment.disk.on_write_error(&error),
+            };
+            self.segment
+                .take_if(|segment| is_deleted || !segment.disk.is_writable());
+            return Err(error);
+        }
         changes.write(Durability::Deferred)
     }
 
@@ -133,7 +172,8 @@ impl Writer {
 
     fn start_segment_if_full(&mut self) -> Result<(), StoreError> {
         // `<`: a segment that is exactly at the limit is full.
-        let has_room = |segment: &OpenSegment| segment.end() < self.segment_bytes;
+        let has_room =
+            |segment: &OpenSegment| segment.end() < self.segment_bytes && segment.disk.is_writable();
         if self.segment.as_ref().is_some_and(has_room) {
             return Ok(());
         }
@@ -150,7 +190,11 @@ impl Writer {
         let used = self.reader.index.segments().get(&self.newest).copied();
         let should_seal = used.is_some_and(|used| {
             let unused = used.end.saturating_sub(used.record_bytes());
-            used.is_mostly_unused() && unused >= self.segment_bytes / EARLY_SEAL_DIVISOR
+            let threshold = self.segment_bytes / EARLY_SEAL_DIVISOR;
+            // A segment whose chunks have all been packed is nearly free to compact.
+            let is_nearly_empty = used.record_bytes() * EARLY_SEAL_DIVISOR < unused;
+            (used.is_mostly_unused() && unused >= threshold)
+                || (is_nearly_empty && unused >= threshold.min(NEARLY_EMPTY_BYTES_MIN))
         });
         if should_seal {
             self.start_segment()?;
@@ -165,34 +209,62 @@ impl Writer {
         let mut segments = Vec::new();
         for (number, used) in self.reader.index.segments() {
             // The file size includes the remains of a failed append, which the index omits.
-            let metadata = fs::metadata(segment::path(self.reader.dir(), number));
-            let bytes = metadata.map_err(|error| self.store_error(&error))?.len();
+            let Some(path) = self.reader.index.path(number) else {
+                continue;
+            };
+            let bytes = fs::metadata(&path)
+                .map_err(|error| store_error(&path, &error))?
+                .len();
             if bytes > SegmentHeader::BYTES as u64 + used.record_bytes() {
                 segments.push(number);
             }
         }
+        self.seal(segments)
+    }
+
+    /// Starts a new segment if `segments`, which is sorted, includes the newest segment.
+    pub(super) fn seal(&mut self, segments: Vec<SegmentNumber>) -> Result<Vec<SegmentNumber>, StoreError> {
+        self.recover()?;
         if segments.last() == Some(&self.newest) {
             self.start_segment()?;
         }
         Ok(segments)
     }
 
-    /// Returns the segments that are not encrypted yet, after sealing the newest segment if it
-    /// is one of them.
-    pub(super) fn seal_unencrypted_segments(&mut self) -> Result<Vec<SegmentNumber>, StoreError> {
-        self.recover()?;
-        let segments = self.reader.index.awaiting_encryption().into_iter();
-        let segments: Vec<_> = segments.map(|(number, _)| number).collect();
-        if segments.last() == Some(&self.newest) {
-            self.start_segment()?;
+    /// Locates the segments again if a directory or the set of disks has changed. Returns whether
+    /// any segment has been lost since the last scan.
+    pub(super) fn rescan(&mut self) -> Result<bool, StoreError> {
+        let reader = Arc::clone(&self.reader);
+        let index = &reader.index;
+        let directories = index.disks.readable().into_iter().map(|disk| {
+            let directory = index.directory(&disk);
+            let modified = fs::metadata(&directory).and_then(|found| found.modified());
+            (directory, modified.ok())
+        });
+        let directories: Vec<_> = directories.collect();
+        if directories == self.scanned {
+            return Ok(false);
         }
-        Ok(segments)
+        self.recover()?;
+        self.newest = self.newest.max(recovery::scan(index)?);
+        self.scanned = directories;
+        let lost = index.lost_segments();
+        self.segment
+            .take_if(|segment| segment.number != self.newest || lost.contains(&segment.number));
+        let has_lost = !lost.is_subset(&self.lost);
+        self.lost = lost;
+        Ok(has_lost)
     }
 
     fn start_segment(&mut self) -> Result<(), StoreError> {
-        let number = SegmentNumber(self.newest.0 + 1);
-        let segment = OpenSegment::create(self.reader.dir(), number);
-        let segment = segment.map_err(|error| self.store_error(&error))?;
+        let (index, number) = (&self.reader.index, SegmentNumber(self.newest.0 + 1));
+        let selected = index
+            .disks
+            .select(Tier::Hot, limits::CHUNK_BATCH_BYTES_MAX as u64, number.0.into());
+        let disk = selected.or_else(|_| index.disks.emptiest())?;
+        let segment = OpenSegment::create(Arc::clone(&disk), &index.directory(&disk), number);
+        let segment = segment.map_err(|error| disk.on_write_error(&error))?;
+        index.set_disk(number, disk);
         let mut changes = self.reader.index.batch();
         changes.segment(number).end = segment.end();
         // Synced, so that crash recovery has to scan at most one segment.
@@ -238,12 +310,13 @@ impl Writer {
         if number == self.newest || used.is_none_or(|used| used.chunks > 0) {
             return Ok(0);
         }
+        let path = self.reader.index.path(number);
         self.reader.index.remove_segment(number)?;
         self.reader.on_segment_removed(number);
-        let path = segment::path(self.reader.dir(), number);
+        let Some(path) = path else { return Ok(0) };
         let bytes = fs::metadata(&path).map_or(0, |metadata| metadata.len());
         match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(self.store_error(&error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(store_error(&path, &error)),
             _ => Ok(bytes),
         }
     }
@@ -258,20 +331,23 @@ fn header_for(
     reader: &Reader,
     now: WallTime,
 ) -> Result<Option<RecordHeader>, StoreError> {
-    let len = u32::try_from(put.bytes.len()).expect("chunks are at most one megabyte");
+    let size = ChunkSize {
+        len: put.len,
+        stored_len: u32::try_from(put.bytes.len()).expect("chunks are at most one megabyte"),
+    };
     let location = changes.location(&put.id)?;
-    let header = |put_at: WallTime, len: Option<u32>| {
+    let header = |put_at: WallTime, size: Option<ChunkSize>| {
         Some(RecordHeader {
             id: put.id,
             put_at,
-            len,
+            size,
         })
     };
     let start = |location: &ChunkLocation| (location.segment, location.offset);
     Ok(match (&put.moved_from, &location) {
         (None, Some(location)) if !reader.is_corrupt(location) => header(now, None),
-        (None, _) => header(now, Some(len)),
-        (Some(from), Some(location)) if start(from) == start(location) => header(location.put_at, Some(len)),
+        (None, _) => header(now, Some(size)),
+        (Some(from), Some(location)) if start(from) == start(location) => header(location.put_at, Some(size)),
         (Some(_), _) => None,
     })
 }

@@ -18,6 +18,7 @@ use crate::model::limits;
 use crate::model::lineage::Lineage;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::ChunkId;
+use crate::model::pack::PackChange;
 use crate::model::partition::{CommitRejection, PartitionState};
 use crate::model::record::{RecordId, RowId};
 use crate::model::repair::{Repair, RowRepair};
@@ -27,9 +28,11 @@ use crate::model::rows::{ConflictOutcome, JoinedVectors, Row};
 use crate::model::usage::{NamespaceUsage, Quota, QuotaExceeded, Usage};
 use crate::model::workspace::{ApplyError, Preparation, Workspace};
 use crate::ports::store::{Family, WriteSet};
+use crate::storage::pack_catalog::PackCatalog;
 use crate::storage::partition::metadata::put_state;
 use crate::storage::partition::outcomes::Outcomes;
 use crate::storage::partition::purge_index::PurgeBatch;
+use crate::storage::partition::references::restored_chunks;
 use crate::storage::partition::row_writer::{Repairs, RowWriter};
 use crate::storage::partition::rows::{ReadError, StoredRows};
 use crate::storage::partition::search_index::SearchIndex;
@@ -73,7 +76,7 @@ pub struct BuiltEntry {
     pub system_records: Vec<RecordId>,
     /// How the entry's concurrent changes were resolved.
     pub resolved: Vec<ConflictOutcome>,
-    /// Newly referenced chunks, which may be missing on this node.
+    /// Chunks that this node may have to fetch, usually because they are newly referenced.
     pub chunks: Vec<ChunkId>,
 }
 
@@ -103,6 +106,8 @@ pub struct EntryBuilder<'a> {
     repairs: Repairs,
     /// Changes to this node's search indexes, which do not count as changes to the partition.
     index_writes: WriteSet,
+    /// Chunks that may need a replica because of a change to the pack catalog.
+    unpacked: Vec<ChunkId>,
 }
 
 /// A row ID, the current row and its replacement.
@@ -126,6 +131,7 @@ impl<'a> EntryBuilder<'a> {
             has_replayed: false,
             repairs: Repairs::default(),
             index_writes: WriteSet::new(),
+            unpacked: Vec::new(),
         }
     }
 
@@ -391,6 +397,15 @@ impl<'a> EntryBuilder<'a> {
         self.adopt(entry.repairs)?;
         self.entry.resync_step = entry.resync_step;
         self.record_loss(entry.lost_incarnation);
+        entry
+            .pack_change
+            .map_or(Ok(()), |change| self.change_pack(change))
+    }
+
+    /// Changes the pack catalog, unless the change's condition fails.
+    pub fn change_pack(&mut self, change: Box<PackChange>) -> Result<(), EntryError> {
+        self.unpacked = PackCatalog(self.rows.store).apply(&change, &mut self.writes)?;
+        self.entry.pack_change = Some(change);
         Ok(())
     }
 
@@ -552,6 +567,7 @@ impl<'a> EntryBuilder<'a> {
         let overlay = workspace.into_overlay();
         let indexes = &self.state.search_indexes;
         SearchIndex(self.rows).update(&mut self.index_writes, indexes, &overlay, &self.repairs.rows)?;
+        self.unpacked.extend(restored_chunks(self.rows, &overlay)?);
         let resolved = overlay.conflict_outcomes();
         let mut rows = RowWriter::new(partition, &mut self.writes, &mut self.state.tombstones);
         let (system_records, chunks) = rows.put_rows(&overlay.rows, &self.repairs, digest, hasher);
@@ -598,7 +614,7 @@ impl<'a> EntryBuilder<'a> {
             results: self.results,
             system_records,
             resolved,
-            chunks,
+            chunks: [chunks, self.unpacked].concat(),
         })
     }
 }

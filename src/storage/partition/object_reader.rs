@@ -1,14 +1,15 @@
-//! Reads an object version together with its current tags and ACL.
+//! Reads an object version together with its current tags, ACL and storage class.
 
 use std::sync::Arc;
 
 use crate::model::ids::SubKey;
 use crate::model::lock::Lock;
-use crate::model::object::{ACL, ObjectValue, acl_sub_key, is_same_version, tags_sub_key};
+use crate::model::object::{ACL, ObjectValue, acl_sub_key, is_same_version, storage_sub_key, tags_sub_key};
 use crate::model::record::{RecordId, Version};
 use crate::model::results::ObjectView;
-use crate::model::rows::{Row, Summary};
+use crate::model::rows::{ObjectSummary, Row, Summary};
 use crate::model::search::FoundObject;
+use crate::model::storage_class::ObjectStorage;
 use crate::model::workspace::{Overlay, RowSource as _};
 use crate::storage::partition::rows::{ReadError, StoredRows};
 
@@ -61,6 +62,9 @@ impl<'a> ObjectReader<'a> {
                     version = Arc::new(version.with_lock(lock));
                 }
                 let written = visible.version();
+                if let Some(storage) = self.updated_attributes(storage_sub_key(&id), &id, written)? {
+                    Arc::make_mut(&mut version).set_storage(ObjectStorage::from_headers(&storage));
+                }
                 let tags = self.updated_attributes(tags_sub_key(&id), &id, written)?;
                 let acl = self.updated_attributes(acl_sub_key(&id), &id, written)?;
                 let mut attributes = acl.as_ref().unwrap_or(&version.headers).iter();
@@ -80,6 +84,12 @@ impl<'a> ObjectReader<'a> {
             }
         }
         Ok(None)
+    }
+
+    /// Returns the current storage class of a version.
+    pub fn storage(&self, version: &ObjectSummary) -> Result<ObjectStorage, ReadError> {
+        let updated = self.updated_attributes(storage_sub_key(&version.id), &version.id, version.version)?;
+        Ok(updated.map_or(version.storage, |headers| ObjectStorage::from_headers(&headers)))
     }
 
     /// Reads the searchable attributes. Returns `None` if the object is absent or deleted.
@@ -106,7 +116,7 @@ impl<'a> ObjectReader<'a> {
         }
     }
 
-    /// Returns the updated tags or ACL of a version, or `None` if they have not been set since the
+    /// Returns an updated attribute of a version, or `None` if it has not been set since the
     /// version was written. Updates are stored in a separate row with the subkey `part`.
     fn updated_attributes(
         &self,

@@ -2,10 +2,14 @@
 //! maintenance uses it to distinguish live chunks from garbage.
 
 use crate::model::mutation::{self, Mutation};
-use crate::model::object::ChunkId;
-use crate::model::rows::{Row, chunks_of};
+use crate::model::object::{ChunkId, is_storage_sub_key, owning_version};
+use crate::model::record::RecordType;
+use crate::model::rows::{Row, chunks_of, manifests_of};
+use crate::model::workspace::{Overlay, RowSource as _};
 use crate::ports::store::{Family, WriteSet};
 use crate::storage::chunk_references::reference_key;
+use crate::storage::partition::rows::{ReadError, StoredRows};
+use crate::wire::keys::chunks;
 use crate::wire::keys::references::{ReferenceKey, Referrer};
 use crate::wire::keys::row::RowKey;
 use crate::wire::values;
@@ -19,6 +23,13 @@ pub(super) fn update_references(
     before: Option<&Row>,
     after: Option<&Row>,
 ) -> Vec<ChunkId> {
+    let [old_manifests, manifests] = [before, after].map(|row| row.map(manifests_of).unwrap_or_default());
+    for manifest in old_manifests.difference(&manifests) {
+        set.delete(Family::Chunks, &chunks::unexpanded(manifest, row_key));
+    }
+    for manifest in manifests.difference(&old_manifests) {
+        set.put(Family::Chunks, &chunks::unexpanded(manifest, row_key), &[]);
+    }
     let [before, after] = [before, after].map(|row| row.map(chunks_of).unwrap_or_default());
     for chunk in before.difference(&after) {
         set.delete(Family::References, &ReferenceKey::for_row(chunk, row_key));
@@ -34,6 +45,23 @@ pub(super) fn update_references(
         set.put(Family::References, &ReferenceKey::for_row(chunk, row_key), &[]);
     }
     new
+}
+
+/// Returns the chunks of the versions whose storage class or restore an entry changes.
+pub(super) fn restored_chunks(rows: &StoredRows<'_>, overlay: &Overlay) -> Result<Vec<ChunkId>, ReadError> {
+    let mut chunks = Vec::new();
+    for (id, _) in overlay.rows.iter().filter(|(_, row)| row.after.is_some()) {
+        let is_object = id.record.record_type == RecordType::Object;
+        if let Some(part) = id
+            .sub_key
+            .as_ref()
+            .filter(|part| is_object && is_storage_sub_key(part))
+        {
+            let version = rows.row(&id.record.clone().sub_row(owning_version(part)))?;
+            chunks.extend(version.iter().flat_map(chunks_of));
+        }
+    }
+    Ok(chunks)
 }
 
 /// Decodes a stored row if its type can reference chunks.

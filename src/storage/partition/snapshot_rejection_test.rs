@@ -174,7 +174,7 @@ fn foreign_partition_keys_are_rejected_in_every_section() {
     };
     let sections = Section::ALL
         .into_iter()
-        .filter(|section| ![Section::Outcome, Section::Lineage].contains(section));
+        .filter(|section| ![Section::Outcome, Section::Lineage, Section::Packs].contains(section));
     for section in sections {
         let foreign = &foreign[position(&foreign, section)];
         let rejection = rejection_for(|records, _| {

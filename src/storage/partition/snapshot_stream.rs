@@ -9,7 +9,7 @@
 use crate::model::digest::{Digest, DigestSum, RowHasher};
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::partition::PartitionState;
-use crate::model::partitioning::partition_of;
+use crate::model::partitioning::{SYSTEM_PARTITION, partition_of};
 use crate::model::record::RecordId;
 use crate::ports::store::Family;
 use crate::wire::codec::DecodeError;
@@ -20,7 +20,7 @@ use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::{KeyRange, RowKey};
 use crate::wire::keys::staging::{ChunkKey, Staged};
 use crate::wire::keys::usage::UsageKey;
-use crate::wire::keys::{idempotency, meta, raft};
+use crate::wire::keys::{idempotency, meta, packs, raft};
 use crate::wire::raft::decode_applied;
 use crate::wire::snapshot::{Record, Section, SnapshotEnd};
 use crate::wire::values::{self, decode_partition_state};
@@ -44,11 +44,13 @@ pub(super) fn family_of(section: Section) -> Family {
         Section::Row => Family::Rows,
         Section::Name => Family::Names,
         Section::Staged => Family::Staging,
+        Section::Packs => Family::Packs,
     }
 }
 
 /// Returns the key range of a section. The conflict log range spans all partitions. Returns `None`
-/// for listing entries, which are sent with the rows.
+/// for listing entries, which are sent with the rows, and for the pack catalog in a partition
+/// other than the system partition.
 pub(super) fn range_of(section: Section, partition: PartitionId) -> Option<KeyRange> {
     match section {
         Section::State => Some(single(&meta::partition_state(partition))),
@@ -64,6 +66,7 @@ pub(super) fn range_of(section: Section, partition: PartitionId) -> Option<KeyRa
         Section::Synced => Some(single(&meta::synced(partition))),
         Section::Staged => Some(ChunkKey::range(partition, Staged::Rows)),
         Section::Usage => Some(UsageKey::partition_range(partition)),
+        Section::Packs => (partition == SYSTEM_PARTITION).then(packs::full_range),
     }
 }
 
@@ -170,6 +173,7 @@ impl SnapshotValidator {
                 values::decode_usage(value)?;
                 UsageKey::decode(key)?.partition == partition
             }
+            Section::Packs => partition == SYSTEM_PARTITION,
         };
         let section = *section;
         is_in_partition

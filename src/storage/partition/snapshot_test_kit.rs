@@ -365,6 +365,7 @@ fn belongs_to_partition(family: Family, key: &[u8]) -> bool {
         Family::Chunks => false,
         // Each node builds its own search indexes.
         Family::Search => false,
+        Family::Packs => PARTITION.0 == 0,
         Family::References => {
             let referrer = ReferenceKey::decode(key).unwrap().referrer;
             matches!(referrer, Referrer::Row(row) if row.partition == PARTITION)

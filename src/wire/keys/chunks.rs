@@ -1,6 +1,7 @@
 //! Keys of the chunk index. Chunks are keyed by ID and segment files by number.
 
 use crate::model::chunk::ChunkOwner;
+use crate::model::ids::PartitionId;
 use crate::model::object::ChunkId;
 use crate::wire::chunks::SegmentNumber;
 use crate::wire::codec::DecodeError;
@@ -10,6 +11,43 @@ use crate::wire::keys::row::KeyRange;
 pub(super) const CHUNK_TAG: u8 = 0x01;
 const SEGMENT_TAG: u8 = 0x02;
 const OWNER_TAG: u8 = 0x03;
+pub(super) const UNEXPANDED_TAG: u8 = 0x04;
+pub(super) const ACCESS_TAG: u8 = 0x05;
+
+/// Returns the key of the marker for a row that references a manifest. The marker can be deleted
+/// once the manifest has arrived.
+#[must_use]
+pub fn unexpanded(manifest: &ChunkId, row_key: &[u8]) -> Vec<u8> {
+    [&[UNEXPANDED_TAG][..], &manifest.to_bytes(), row_key].concat()
+}
+
+/// Returns the range of all keys from [`unexpanded`].
+#[must_use]
+pub fn unexpanded_manifests() -> KeyRange {
+    KeyRange::from_prefix(vec![UNEXPANDED_TAG])
+}
+
+/// Extracts the manifest and the row's partition from a key.
+///
+/// # Errors
+/// [`DecodeError`] if `bytes` is not a key from [`unexpanded`].
+pub fn decode_unexpanded(bytes: &[u8]) -> Result<(ChunkId, PartitionId), DecodeError> {
+    let mut reader = KeyReader::new("a manifest marker", bytes);
+    reader.tag(UNEXPANDED_TAG)?;
+    Ok((ChunkId::from_bytes(reader.array()?), PartitionId(reader.u16()?)))
+}
+
+/// Returns the key of the time at which a chunk of an `INTELLIGENT_TIERING` object was last read.
+#[must_use]
+pub fn access(id: &ChunkId) -> Vec<u8> {
+    [&[ACCESS_TAG][..], &id.to_bytes()].concat()
+}
+
+/// Returns the range of all keys from [`access`].
+#[must_use]
+pub fn accesses() -> KeyRange {
+    KeyRange::from_prefix(vec![ACCESS_TAG])
+}
 
 /// Returns the key that stores the total size of the chunks belonging to `owner`.
 #[must_use]

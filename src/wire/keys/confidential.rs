@@ -40,6 +40,13 @@ pub fn in_search(key: &[u8]) -> Option<usize> {
 /// Locates the content hash in a chunk index key. The hash would confirm a guess of the content.
 #[must_use]
 pub fn in_chunks(key: &[u8]) -> Option<usize> {
+    let tags = [chunks::CHUNK_TAG, chunks::UNEXPANDED_TAG, chunks::ACCESS_TAG];
+    tags.contains(key.first()?).then_some(1 + CHUNK_SCOPE_BYTES)
+}
+
+/// Locates the content hash in a key of the pack catalog.
+#[must_use]
+pub fn in_packs(key: &[u8]) -> Option<usize> {
     (key.first() == Some(&chunks::CHUNK_TAG)).then_some(1 + CHUNK_SCOPE_BYTES)
 }
 

@@ -8,6 +8,7 @@ pub mod idempotency;
 pub mod log;
 pub mod meta;
 pub mod names;
+pub mod packs;
 pub mod purge;
 pub mod raft;
 pub mod references;

@@ -21,6 +21,7 @@ use atoll::model::record::RecordType;
 use atoll::model::replication::retention::LogTruncation;
 use atoll::model::request::{Applied, WriteEffect};
 use atoll::model::rows::{ListedVersion, LossReason, ObjectSummary, Summary};
+use atoll::model::storage_class::StorageClass;
 use atoll::storage::Identity;
 use atoll::transport::certificates::{CertificateAuthority, Validity, create_ca};
 use atoll::wire::access_key::{self, SignedKey};
@@ -138,6 +139,7 @@ pub(super) fn stored() -> Vec<Seed> {
         is_delete_marker: false,
         size: 70_000,
         etag: "5d41402abc4b2a76b9719d911017c592-2".to_owned(),
+        storage: StorageClass::Glacier.into(),
     });
     let summaries = [
         register,
@@ -272,7 +274,7 @@ pub(super) fn stored() -> Vec<Seed> {
     seeds.extend(valid("identity", [fuzzing::identity_bytes(&identity)]));
     seeds.extend(rejected(
         "identity",
-        [br#"{"format_version":99,"new":[]}"#.to_vec()],
+        [br#"{"format_version":109,"new":[]}"#.to_vec()],
     ));
     seeds
 }

@@ -18,6 +18,7 @@ use atoll::model::lineage::Lineage;
 use atoll::model::lock::LockChange;
 use atoll::model::namespace::{NamespaceChange, NamespaceConfiguration};
 use atoll::model::object::{ChunkId, null_version, upload_part};
+use atoll::model::pack::{PackChange, PackId};
 use atoll::model::paxos::{Ballot, Proposal};
 use atoll::model::policy::{ConditionKey, Permission, RequestContext};
 use atoll::model::record::RecordType;
@@ -34,9 +35,11 @@ use atoll::model::rows::ObjectSummary;
 use atoll::model::rows::bounded::BoundedOperation;
 use atoll::model::search::{Attribute, Comparison, Condition, Search, SearchPage};
 use atoll::model::session::{Consistency, SessionToken};
+use atoll::model::storage_class::StorageClass;
 use atoll::model::trace::{SpanId, TraceContext, TraceId};
 use atoll::model::usage::Usage;
 use atoll::wire::log_requests::{LogFilter, LogRequest};
+use atoll::wire::packs::PackRequest;
 use atoll::wire::requests::{ChunkRequest, DepartureRequest, PeerRequest, encode_response};
 use bytes::Bytes;
 
@@ -341,6 +344,7 @@ fn objects() -> ObjectPage {
         is_delete_marker: true,
         size: 0,
         etag: String::new(),
+        storage: StorageClass::Standard.into(),
     };
     let listed = [
         ListedObject::CommonPrefix,
@@ -348,7 +352,10 @@ fn objects() -> ObjectPage {
             summary,
             is_current: true,
         },
-        ListedObject::Upload { initiated: None },
+        ListedObject::Upload {
+            initiated: None,
+            class: StorageClass::StandardIa,
+        },
     ];
     let entries = listed.map(|listed| ObjectEntry {
         position: position(),
@@ -477,6 +484,15 @@ pub(super) fn all() -> Vec<Seed> {
         PeerRequest::Departure(DepartureRequest::Chunks(Some(chunk))),
         PeerRequest::Departure(DepartureRequest::Unshipped(PartitionId(3), None)),
         PeerRequest::Relay(Bytes::from_static(b"sealed")),
+        PeerRequest::Packs(Box::new(PackRequest::Survey {
+            chunks: vec![chunk],
+            is_linearizable: true,
+        })),
+        PeerRequest::Packs(Box::new(PackRequest::Commit(PackChange::Delete {
+            id: PackId(7),
+            revision: 2,
+            released: vec![chunk],
+        }))),
     ]
     .map(|request| request.encode().to_vec());
     let principals = [Principal::Anonymous, Principal::Operator].map(|principal| Request {

@@ -61,6 +61,19 @@ takeover_after_ms = {{ int . }}
 {{- with $region.hubs }}
 hubs = {{ toJson . }}
 {{- end }}
+{{- with $region.erasureCoding }}
+erasure_coding = {{ . | quote }}
+{{- end }}
+{{- with $region.cold }}
+
+[region.cold]
+{{- range $key, $value := . }}
+{{ $key }} = {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- if and $region.zones (ne (len $region.zones) (int $region.nodes)) }}
+{{- fail (printf "region %s has %d nodes but %d zones: list the zone of each node" $region.id (int $region.nodes) (len $region.zones)) }}
+{{- end }}
 {{- range $number := untilStep 1 (int (add $region.nodes 1)) 1 }}
 {{- $node := printf "%s-%d" $region.id $number }}
 {{- $host := $region.host | default (printf "{node}.%s-nodes.%s.svc" $region.id $.Release.Namespace) | replace "{node}" $node }}
@@ -76,6 +89,16 @@ s3 = "{{ $host }}:9101"
 http_listen = "0.0.0.0:8101"
 quic_listen = "0.0.0.0:7101"
 s3_listen = "0.0.0.0:9101"
+{{- with $region.zones }}
+zone = {{ index . (sub $number 1) | quote }}
+{{- end }}
+{{- with $.Values.storage.disks }}
+disks = [
+{{- range . }}
+  { path = "/mnt/disks/{{ .name }}", class = {{ .tier | default "hot" | quote }}, drain = {{ .drain | default false }} },
+{{- end }}
+]
+{{- end }}
 {{- end }}
 {{- end }}
 {{- if .Values.https.secret }}

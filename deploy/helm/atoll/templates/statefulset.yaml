@@ -150,6 +150,9 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/atoll}
+            {{- range $.Values.storage.disks }}
+            - {name: disk-{{ .name }}, mountPath: /mnt/disks/{{ .name }}}
+            {{- end }}
             - {name: regions, mountPath: /etc/atoll, readOnly: true}
             # The subpath exposes this node's key and the shared auth.key, but no other node's key.
             - {name: certificates, mountPath: /run/secrets/atoll, subPathExpr: $(NODE), readOnly: true}
@@ -195,14 +198,16 @@ spec:
   # Retain volumes on uninstall and scale-down, because they may hold the only copy of the data.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   volumeClaimTemplates:
+    {{- range prepend $.Values.storage.disks $.Values.storage }}
     - metadata:
-        name: data
+        name: {{ if .name }}disk-{{ .name }}{{ else }}data{{ end }}
         labels: {{- $selector | nindent 10 }}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with $.Values.storage.className }}
+        {{- with .className }}
         storageClassName: {{ . | quote }}
         {{- end }}
-        resources: {requests: {storage: {{ $.Values.storage.size | quote }}}}
+        resources: {requests: {storage: {{ .size | quote }}}}
+    {{- end }}
 {{- end }}
 {{- end }}

@@ -6,6 +6,7 @@ import { bucketsPage } from "./buckets.js";
 import { conflictsPage } from "./conflicts.js";
 import { words } from "./format.js";
 import { jobsPage } from "./jobs.js";
+import { storagePage } from "./storage.js";
 import { overviewPage } from "./overview.js";
 import { placementsPage } from "./placements.js";
 import { recordsPage } from "./records.js";
@@ -38,7 +39,7 @@ function pages() {
   const managesTenant = isAdmin() && !has_policy && !namespaces;
   return {
     ...(is_cluster_admin && { overview: overviewPage, regions: regionsPage }),
-    ...(is_cluster_admin && { placements: placementsPage }),
+    ...(is_cluster_admin && { placements: placementsPage, storage: storagePage }),
     buckets: bucketsPage,
     records: recordsPage,
     ...(managesTenant && { conflicts: conflictsPage, access: accessPage }),

@@ -246,6 +246,8 @@ const LIFECYCLE_ACTIONS = [
   ["AbortIncompleteMultipartUpload", "DaysAfterInitiation", "Abort uploads"],
 ];
 
+const TRANSITION_CLASSES = ["STANDARD_IA", "INTELLIGENT_TIERING", "GLACIER_IR", "GLACIER"];
+
 /** Changes one rule at a time, and keeps the XML of the others, which may use further features. */
 function lifecycle({ bucket }) {
   const query = { lifecycle: true };
@@ -271,6 +273,8 @@ function lifecycle({ bucket }) {
           LIFECYCLE_ACTIONS.map(
             ([action, days]) => values[action] && xml(action, xml(days, values[action])),
           ),
+          values.days &&
+            xml("Transition", xml("Days", values.days), xml("StorageClass", values.class)),
         ),
       ),
     () => [
@@ -279,6 +283,8 @@ function lifecycle({ bucket }) {
       LIFECYCLE_ACTIONS.map(([action, , label]) =>
         field(action, `${label} after (days)`, { type: "number", min: 1 }),
       ),
+      field("days", "Change the storage class after (days)", { type: "number", min: 0 }),
+      field("class", "Storage class", { options: TRANSITION_CLASSES }),
     ],
   );
   const setStatus = (rule, status) => () => {
@@ -310,6 +316,7 @@ function lifecycle({ bucket }) {
             (rule) => describe(rule, `${action} *`),
           ]),
         ),
+        Transitions: (rule) => describe(rule, "Transition *, NoncurrentVersionTransition *"),
         Actions: (rule) =>
           actions(
             text(rule, "Status") === "Enabled"

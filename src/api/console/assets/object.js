@@ -121,6 +121,8 @@ async function details(object) {
             Modified: time(modified),
             ETag: h("code", etag?.replaceAll('"', "")),
             Version: object.version,
+            "Storage class": head.getResponseHeader("x-amz-storage-class"),
+            "Restored until": head.getResponseHeader("x-amz-restore")?.match(/date="(.*)"/)?.[1],
             Encryption: head.getResponseHeader("x-amz-server-side-encryption"),
             "KMS key": head.getResponseHeader("x-amz-server-side-encryption-aws-kms-key-id"),
             ...Object.fromEntries(metadata),

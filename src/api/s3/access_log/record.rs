@@ -45,7 +45,8 @@ const RESOURCES: &str = "CreateMultipartUpload=UPLOADS Uploads=UPLOADS Upload=UP
     PolicyStatus=POLICY_STATUS Logging=LOGGING_STATUS Versioning=VERSIONING Location=LOCATION Cors=CORS \
     Lifecycle=LIFECYCLE LifecycleConfiguration=LIFECYCLE NotificationConfiguration=NOTIFICATION \
     OwnershipControls=OWNERSHIP_CONTROLS PublicAccessBlock=PUBLIC_ACCESS_BLOCK Encryption=ENCRYPTION \
-    LockConfiguration=OBJECT_LOCK_CONFIGURATION Retention=RETENTION LegalHold=LEGAL_HOLD";
+    LockConfiguration=OBJECT_LOCK_CONFIGURATION Retention=RETENTION LegalHold=LEGAL_HOLD \
+    RestoreObject=RESTORE";
 
 /// The fields that differ between the records of one request. Empty fields are logged as `-`.
 #[derive(Default)]

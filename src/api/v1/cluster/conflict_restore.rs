@@ -138,7 +138,9 @@ impl Restore<'_> {
     async fn tags(&self, bucket: &Bucket, part: &SubKey, lost: ObjectTags) -> Result<(), Problem> {
         let id = owning_version(part);
         if tags_sub_key(&id).as_ref() != Some(part) {
-            return Err(not_restorable("it is an ACL; set it again with PutObjectAcl"));
+            return Err(not_restorable(
+                "it is an ACL or a storage class; set it again through the S3 API",
+            ));
         }
         let operation = Operation::TagObject {
             id,

@@ -28,6 +28,7 @@ pub(crate) mod roles;
 pub(crate) mod scrub;
 pub(crate) mod sinks;
 mod status;
+pub(crate) mod storage;
 mod tenants;
 pub(crate) mod unshipped;
 pub(crate) mod workers;
@@ -114,6 +115,13 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("worker.list", |api, _| Box::pin(workers::list(api))),
     )
     .responses(200, "The workers", json::<workers::Workers>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/storage",
+        "Returns this region's object storage: usage by tier, the redundancy of stripes, and disks.",
+        Handler::Operators("storage.get", |api, _| Box::pin(storage::get(api))),
+    )
+    .responses(200, "The storage", json::<storage::RegionStorage>()),
     Endpoint::new(
         Get,
         "/v1/cluster/encryption",

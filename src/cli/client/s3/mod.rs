@@ -26,6 +26,7 @@ use crate::cli::client::credentials;
 use crate::cli::client::options::{BearerKey, RequestOptions};
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::limits;
+use crate::model::storage_class::CLASS_HEADER;
 use xml::{Buckets, ErrorDocument, Versioning};
 
 pub(crate) use logging::Logging;
@@ -94,6 +95,7 @@ pub(crate) struct ObjectHead {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ObjectOptions {
     pub(crate) content_type: Option<String>,
+    pub(crate) storage_class: Option<String>,
     /// Write only if the object does not exist in any region.
     pub(crate) if_absent: bool,
 }
@@ -252,6 +254,7 @@ impl S3Client {
         let mut request = Request::new(Method::PUT, object.path());
         request.set_header(IF_NONE_MATCH, options.if_absent.then_some("*"))?;
         request.set_header(CONTENT_TYPE, options.content_type.as_deref())?;
+        request.set_header(CLASS_HEADER, options.storage_class.as_deref())?;
         request.set_header(CHECKSUM, Some(checksum))?;
         (request.body, request.transferred) = (body, transferred);
         let response = self.send(request, 0, &|| format!("put {object}")).await?;
@@ -264,6 +267,14 @@ impl S3Client {
         let source = from.path().to_string();
         request.set_header("x-amz-copy-source", Some(&source))?;
         self.send(request, 0, &|| format!("copy {from} to {to}")).await?;
+        Ok(())
+    }
+
+    /// Makes an archived object readable for `days` days.
+    pub(crate) async fn restore(&self, object: &ObjectName, days: u32) -> Result<(), ClientError> {
+        let mut request = Request::new(Method::POST, object.path().query("restore", ""));
+        request.body = format!("<RestoreRequest><Days>{days}</Days></RestoreRequest>").into();
+        self.send(request, 0, &|| format!("restore {object}")).await?;
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use super::xml::{self, CreatedUpload, Part, PartsPage, Uploads};
 use super::{CHECKSUM, ObjectName, ObjectOptions, S3Client, TransferCounter};
 use crate::cli::client::{ClientError, Request, RequestPath};
 use crate::model::limits::UPLOAD_PARTS_MAX;
+use crate::model::storage_class::CLASS_HEADER;
 
 const CHECKSUM_TYPE: HeaderName = HeaderName::from_static("x-amz-checksum-type");
 
@@ -36,6 +37,7 @@ impl S3Client {
         let path = object.path().query("uploads", "");
         let mut request = Request::new(Method::POST, path);
         request.set_header(CONTENT_TYPE, options.content_type.as_deref())?;
+        request.set_header(CLASS_HEADER, options.storage_class.as_deref())?;
         request.set_header("x-amz-checksum-algorithm", Some("CRC64NVME"))?;
         request.set_header(CHECKSUM_TYPE, Some("FULL_OBJECT"))?;
         let operation = || format!("start the upload of {object}");

@@ -1,0 +1,94 @@
+// The storage page: space usage by tier, the redundancy of stripes, and disks.
+
+import { get, regionNames, state } from "./api.js";
+import { bytes, count, number, words } from "./format.js";
+import {
+  badge,
+  card,
+  empty,
+  facts,
+  h,
+  header,
+  live,
+  meter,
+  notice,
+  picker,
+  prose,
+  table,
+} from "./ui.js";
+
+const POLL_MS = 5000;
+
+export function storagePage({ region = state.topology.region }) {
+  const render = async () => {
+    const storage = await get("cluster/storage", { target: region });
+    return [
+      storage.lost_packs > 0 &&
+        notice(
+          "bad",
+          prose(
+            `${count(storage.lost_packs, "pack")} cannot be read. ` +
+              "Run `atoll verify` to list the affected objects.",
+          ),
+        ),
+      storage.cold_error && notice("bad", prose(storage.cold_error)),
+      card("Tiers", null, tiers(storage)),
+      card("Redundancy", null, redundancy(storage)),
+      card("Disks", null, disks(storage)),
+    ];
+  };
+  return [
+    header(
+      "Storage",
+      "Object data by tier, erasure coding and disks",
+      picker("region", "Region", regionNames(), region),
+    ),
+    live(render, POLL_MS),
+  ];
+}
+
+const tiers = (storage) =>
+  table(storage.tiers, {
+    Tier: ({ tier }) => h("strong", words(tier)),
+    Logical: (tier) => bytes(tier.logical_bytes),
+    "Saved by deduplication": (tier) => bytes(tier.logical_bytes - tier.unique_bytes),
+    "Saved by compression": (tier) => bytes(Math.max(0, tier.unique_bytes - tier.compressed_bytes)),
+    Physical: (tier) => bytes(tier.physical_bytes),
+  });
+
+function redundancy(storage) {
+  const total = storage.stripes.reduce((sum, stripes) => sum + stripes.count, 0);
+  const isReplicated = storage.scheme?.startsWith("1+");
+  return [
+    facts({
+      "Erasure coding": isReplicated ? "None: data is replicated" : (storage.scheme ?? "Paused"),
+      "Cold store": storage.cold_target ?? "None",
+      "Waiting to be packed or moved": bytes(storage.pending_bytes),
+      "Degraded stripes": number(storage.degraded_stripes),
+      Repair: `${count(storage.queued_stripes, "stripe")} queued, ${bytes(storage.repaired_bytes)} done`,
+    }),
+    table(
+      storage.stripes,
+      {
+        "Can lose": (stripes) => count(stripes.redundancy, "more shard"),
+        Stripes: (stripes) => meter(stripes.count, total, number(stripes.count)),
+      },
+      empty("No stripes", "Object data is packed some minutes after it is written."),
+    ),
+  ];
+}
+
+const disks = (storage) =>
+  table(
+    storage.nodes.flatMap(({ node, disks }) =>
+      (disks ?? [{ state: "unreachable" }]).map((disk) => ({ node, ...disk })),
+    ),
+    {
+      Node: (disk) => disk.node,
+      Disk: (disk) => disk.path && h("code", disk.path),
+      Class: (disk) => disk.class && words(disk.class),
+      State: (disk) => [badge(disk.state), disk.error && h("p.muted", prose(disk.error))],
+      Used: ({ total_bytes: total, available_bytes: free }) =>
+        total > 0 && meter(total - free, total, `${bytes(total - free)} of ${bytes(total)}`),
+    },
+  );

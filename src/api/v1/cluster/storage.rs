@@ -1,0 +1,152 @@
+//! The endpoint for the region's object storage: tiers, stripes and disks.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::api::problem::HttpResult;
+use crate::api::responses;
+use crate::api::state::ClusterApi;
+use crate::model::ids::NodeId;
+use crate::model::storage_class::Tier;
+use crate::model::storage_report::{StorageReport, StorageTally};
+
+/// The object storage of one region, including its placements. The numbers come from the nodes'
+/// latest background scans, and omit the share of unreachable nodes.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RegionStorage {
+    /// Region name.
+    pub(crate) region: String,
+    /// The scheme for new stripes, as `DATA+PARITY` shards, or null if too few nodes are available.
+    /// With one data shard, data is replicated.
+    pub(crate) scheme: Option<String>,
+    /// Location of the cold store, or null if the region has none.
+    pub(crate) cold_target: Option<String>,
+    /// The reason why the cold store is unavailable, or null.
+    pub(crate) cold_error: Option<String>,
+    /// Usage of `replicated` data, and of the packs in the tiers `hot`, `warm` and `cold`.
+    pub(crate) tiers: Vec<TierBytes>,
+    /// Bytes that are waiting to be packed, or to be moved to another tier or pack.
+    pub(crate) pending_bytes: u64,
+    /// Numbers of stripes by remaining redundancy, in ascending order.
+    pub(crate) stripes: Vec<StripeCount>,
+    /// Number of stripes with a missing, corrupt or unreachable shard.
+    pub(crate) degraded_stripes: u64,
+    /// Number of stripes that are queued for repair or rebalancing.
+    pub(crate) queued_stripes: u64,
+    /// Number of unreadable packs with data that has not been recovered from another region.
+    pub(crate) lost_packs: u64,
+    /// Bytes of shards that the nodes have rebuilt or moved since they started.
+    pub(crate) repaired_bytes: u64,
+    /// The region's members.
+    pub(crate) nodes: Vec<NodeDisks>,
+}
+
+/// The size of the data in one tier.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct TierBytes {
+    /// `replicated`, `hot`, `warm` or `cold`.
+    pub(crate) tier: String,
+    /// Size of the object data as clients wrote it.
+    pub(crate) logical_bytes: u64,
+    /// Size after deduplication.
+    pub(crate) unique_bytes: u64,
+    /// Size after deduplication and compression.
+    pub(crate) compressed_bytes: u64,
+    /// Space in use, including redundancy and garbage.
+    pub(crate) physical_bytes: u64,
+}
+
+/// The stripes that have the same remaining redundancy.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct StripeCount {
+    /// Number of further shards that each stripe can lose.
+    pub(crate) redundancy: u8,
+    /// Number of stripes.
+    pub(crate) count: u64,
+}
+
+/// A node's disks for object data.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct NodeDisks {
+    /// Node name.
+    pub(crate) node: String,
+    /// The disks, or null if the node is unreachable.
+    pub(crate) disks: Option<Vec<Disk>>,
+}
+
+/// A disk for object data.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Disk {
+    /// The directory on the node.
+    pub(crate) path: String,
+    /// `hot` or `warm`.
+    pub(crate) class: String,
+    /// `healthy`, `full`, `draining`, `drained`, `read_only` or `failed`.
+    pub(crate) state: String,
+    /// Size of the file system.
+    pub(crate) total_bytes: u64,
+    /// Free space on the file system.
+    pub(crate) available_bytes: u64,
+    /// The cause of a failure with its remedy, or null.
+    pub(crate) error: Option<String>,
+}
+
+impl NodeDisks {
+    fn new(node: NodeId, report: Option<StorageReport>) -> Self {
+        let disks = report.map(|report| {
+            let disks = report.disks.into_iter().map(|disk| Disk {
+                path: disk.path,
+                class: disk.class.to_string(),
+                state: disk.state.to_string(),
+                total_bytes: disk.total_bytes,
+                available_bytes: disk.available_bytes,
+                error: disk.error,
+            });
+            disks.collect()
+        });
+        let node = node.to_string();
+        Self { node, disks }
+    }
+}
+
+pub(super) async fn get(api: &ClusterApi) -> HttpResult {
+    let region = &api.node_admin.packs.region;
+    let (reports, mut tally) = (region.reports().await, StorageTally::default());
+    for report in reports.iter().flat_map(|(_, report)| report) {
+        tally.merge(report.tally.clone());
+    }
+    let tiers = tally.usage().map(|(tier, usage)| TierBytes {
+        tier,
+        logical_bytes: usage.logical,
+        unique_bytes: usage.unique,
+        compressed_bytes: usage.compressed,
+        physical_bytes: usage.physical,
+    });
+    let stripes = tally.health.by_redundancy.iter();
+    Ok(responses::json(&RegionStorage {
+        region: api.identity.region.to_string(),
+        scheme: region
+            .layout(&reports)
+            .scheme(Tier::Hot)
+            .map(|scheme| scheme.to_string()),
+        cold_target: region
+            .config
+            .cold
+            .as_ref()
+            .map(|cold| cold.target.location.to_string()),
+        cold_error: tally.cold_error.clone(),
+        tiers: tiers.collect(),
+        pending_bytes: tally.pending_bytes(),
+        stripes: stripes
+            .map(|(&redundancy, &count)| StripeCount { redundancy, count })
+            .collect(),
+        degraded_stripes: tally.health.degraded,
+        queued_stripes: tally.health.queued,
+        lost_packs: tally.health.lost,
+        repaired_bytes: tally.repaired_bytes,
+        nodes: reports
+            .into_iter()
+            .map(|(node, report)| NodeDisks::new(node, report))
+            .collect(),
+    }))
+}

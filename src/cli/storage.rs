@@ -1,0 +1,145 @@
+//! `atoll storage`: tiers, erasure coding and disks.
+
+use clap::Subcommand;
+use indicatif::HumanBytes;
+
+use crate::api::v1::cluster::storage::{RegionStorage, TierBytes};
+use crate::cli::client_command::Context;
+use crate::cli::error::{CliError, Outcome};
+use crate::cli::text;
+
+/// Subcommands of `storage`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum StorageCommand {
+    /// Show a region's space usage by tier, the redundancy of its stripes, and its disks
+    #[command(
+        after_help = "Shows the region of the --endpoint node, as of its latest background scans. The exit code is 0 if all nodes, disks and stripes are healthy and the cold store is available."
+    )]
+    Status,
+}
+
+/// Runs `storage`.
+pub(crate) async fn run(
+    StorageCommand::Status: StorageCommand,
+    context: &mut Context,
+) -> Result<Outcome, CliError> {
+    let (json, storage) = context.connection.client()?.storage().await?;
+    let problems = problems(&storage);
+    let mut sections = vec![summary(&storage), tiers(&storage.tiers), disks(&storage)];
+    sections.extend((!problems.is_empty()).then(|| text::escape_lines(&problems.join("\n")).into_owned()));
+    context.show(&json, &sections.join("\n\n"))?;
+    Ok(Outcome::from(problems.is_empty()))
+}
+
+fn summary(storage: &RegionStorage) -> String {
+    let scheme = match storage.scheme.as_deref() {
+        None => "paused: too few nodes are available".to_owned(),
+        Some(scheme) if scheme.starts_with("1+") => "none: data is replicated".to_owned(),
+        Some(scheme) => scheme.to_owned(),
+    };
+    let stripes = storage.stripes.iter().map(|stripes| {
+        format!(
+            "{} can lose {}",
+            text::count(stripes.count),
+            text::plural(stripes.redundancy.into(), "shard")
+        )
+    });
+    let stripes = stripes.reduce(|all, next| format!("{all}, {next}"));
+    let total = |size: fn(&TierBytes) -> u64| storage.tiers.iter().map(size).sum::<u64>();
+    let unique = total(|tier| tier.unique_bytes);
+    let deduplicated = HumanBytes(total(|tier| tier.logical_bytes).saturating_sub(unique));
+    let compressed = HumanBytes(unique.saturating_sub(total(|tier| tier.compressed_bytes)));
+    let (queued, repaired) = (
+        text::plural(storage.queued_stripes, "stripe"),
+        HumanBytes(storage.repaired_bytes),
+    );
+    let lines = [
+        ("Region", storage.region.clone()),
+        ("Erasure coding", scheme),
+        (
+            "Cold store",
+            storage.cold_target.as_deref().unwrap_or("none").to_owned(),
+        ),
+        ("Stripes", stripes.unwrap_or_else(|| "none".to_owned())),
+        ("Repair", format!("{queued} queued, {repaired} rebuilt or moved")),
+        (
+            "Pending",
+            format!("{} to pack or move", HumanBytes(storage.pending_bytes)),
+        ),
+        (
+            "Savings",
+            format!("{deduplicated} by deduplication, {compressed} by compression"),
+        ),
+    ];
+    lines
+        .map(|(name, value)| format!("{name:<16}{}", text::escape(&value)))
+        .join("\n")
+}
+
+fn tiers(tiers: &[TierBytes]) -> String {
+    let rows = tiers.iter().map(|tier| {
+        let size = |bytes| HumanBytes(bytes).to_string();
+        let ratio = match tier.logical_bytes {
+            0 => "-".to_owned(),
+            logical => format!("{:.2}", tier.physical_bytes as f64 / logical as f64),
+        };
+        [
+            tier.tier.clone(),
+            size(tier.logical_bytes),
+            size(tier.physical_bytes),
+            ratio,
+        ]
+    });
+    text::columns(["TIER", "LOGICAL", "PHYSICAL", "RATIO"], rows, "")
+}
+
+fn disks(storage: &RegionStorage) -> String {
+    let rows = storage.nodes.iter().flat_map(|node| {
+        node.disks.iter().flatten().map(|disk| {
+            let [free, total] =
+                [disk.available_bytes, disk.total_bytes].map(|bytes| HumanBytes(bytes).to_string());
+            [
+                node.node.clone(),
+                disk.path.clone(),
+                disk.class.clone(),
+                disk.state.clone(),
+                free,
+                total,
+            ]
+        })
+    });
+    text::columns(["NODE", "DISK", "CLASS", "STATE", "FREE", "SIZE"], rows, "")
+}
+
+fn problems(storage: &RegionStorage) -> Vec<String> {
+    let mut problems = Vec::new();
+    for node in &storage.nodes {
+        problems.extend(
+            node.disks
+                .is_none()
+                .then(|| format!("{} is unreachable", node.node)),
+        );
+        for disk in node.disks.iter().flatten() {
+            let error = disk
+                .error
+                .as_deref()
+                .or((disk.state == "full").then_some("it is full: add a disk or a node"));
+            problems
+                .extend(error.map(|error| format!("{} cannot write to {}: {error}", node.node, disk.path)));
+        }
+    }
+    if storage.degraded_stripes > 0 {
+        let count = text::count(storage.degraded_stripes);
+        problems.push(format!(
+            "Degraded stripes: {count}. Repair is automatic once enough nodes have a usable disk."
+        ));
+    }
+    if storage.lost_packs > 0 {
+        let count = text::count(storage.lost_packs);
+        problems.push(format!(
+            "Unreadable packs: {count}. Run `atoll verify` to list the affected objects."
+        ));
+    }
+    problems.extend(storage.cold_error.clone());
+    problems
+}

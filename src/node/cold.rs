@@ -1,0 +1,106 @@
+//! Opens the region's cold tier, and validates new settings for it.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use tokio::time::timeout;
+
+use crate::backup::S3ColdStore;
+use crate::config::ClusterConfig;
+use crate::model::chunk::ChunkId;
+use crate::model::ids::NodeId;
+use crate::model::storage_class::Tier;
+use crate::node::options::NodeOptions;
+use crate::node::start_error::StartError;
+use crate::ports::cold::{ColdError, ColdTier};
+use crate::ports::store::Store;
+use crate::storage::pack_catalog::PackCatalog;
+use crate::storage::partition::ReadError;
+
+/// File in the data directory with a hash of the settings that last passed the check.
+const CHECKED_FILE: &str = "cold-tier";
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Opens the cold tier, if the region has one. `stores` holds the catalogs of the node's engines,
+/// starting with the global engine.
+///
+/// The store is contacted only if its settings have changed, so an outage cannot prevent a restart.
+pub(super) async fn open(
+    cluster: &ClusterConfig,
+    options: &NodeOptions,
+    stores: &[Arc<dyn Store>],
+) -> Result<Option<ColdTier>, StartError> {
+    let Some(config) = &cluster.region(&options.region)?.cold else {
+        for store in stores {
+            if PackCatalog(store.as_ref())
+                .totals()?
+                .is_some_and(|totals| totals.cold_packs > 0)
+            {
+                return Err(StartError::ColdTierInUse);
+            }
+        }
+        return Ok(None);
+    };
+    let store = S3ColdStore::open(&config.target, cluster.cluster, options.region).await?;
+    let tier = ColdTier::new(Arc::new(store));
+    let key = tokio::fs::read(config.target.key_file.as_deref().unwrap_or(Path::new(""))).await;
+    let mut settings = blake3::Hasher::new();
+    settings
+        .update(format!("{:?}", config.target).as_bytes())
+        .update(&key.unwrap_or_default());
+    let (hash, file) = (settings.finalize().to_string(), options.data.join(CHECKED_FILE));
+    if tokio::fs::read_to_string(&file).await.ok().as_ref() != Some(&hash) {
+        let checked = timeout(
+            CHECK_TIMEOUT,
+            check(&tier, options.node, sample(&tier, stores[0].as_ref())?),
+        )
+        .await;
+        checked
+            .map_err(|_| ColdError::Unavailable(format!("{} does not respond", config.target.location)))??;
+        // Without the file, the next start repeats the check.
+        let _ = tokio::fs::write(file, hash).await;
+    }
+    Ok(Some(tier))
+}
+
+/// The path of a cold pack, and the range of one of its chunks.
+type Sample = (String, std::ops::Range<u32>);
+
+fn sample(tier: &ColdTier, store: &dyn Store) -> Result<Option<Sample>, ReadError> {
+    let (catalog, mut after) = (PackCatalog(store), None);
+    let Some(totals) = catalog.totals()?.filter(|totals| totals.cold_packs > 0) else {
+        return Ok(None);
+    };
+    loop {
+        let page = catalog.page(after)?;
+        if let Some(pack) = page
+            .iter()
+            .find(|pack| pack.tier == Tier::Cold && pack.is_active())
+        {
+            let first = catalog.contents(pack.id)?.into_iter().next();
+            return Ok(first.map(|(_, extent)| (tier.path(totals.id, pack.id), extent.range())));
+        }
+        let Some(last) = page.last() else { return Ok(None) };
+        after = Some(last.id);
+    }
+}
+
+/// Tries every operation that the tier needs, and checks that existing data is still readable.
+async fn check(tier: &ColdTier, node: NodeId, existing: Option<Sample>) -> Result<(), ColdError> {
+    if let Some((path, range)) = existing {
+        tier.store.read(&path, range).await?;
+    }
+    let (path, bytes) = (format!("check/{node}"), Bytes::from_static(b"check"));
+    for range in tier
+        .store
+        .put(&path, vec![(ChunkId::in_default_scope(&bytes), bytes)])
+        .await?
+    {
+        tier.store.read(&path, range).await?;
+    }
+    tier.store.list("check").try_next().await?;
+    tier.store.remove(&path).await
+}

@@ -1,0 +1,52 @@
+//! Constructs the reader of packs, and starts the workers that maintain packs.
+
+use std::sync::Arc;
+
+use crate::config::ClusterConfig;
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::node::start_error::StartError;
+use crate::node::wiring::handles::Handles;
+use crate::packs::{self, Compactor, PackReader, PackRegion};
+use crate::partition::PartitionHandle;
+use crate::ports::cold::ColdTier;
+use crate::region::RaftHandles;
+use crate::supervision::Supervisor;
+
+pub(crate) fn build(
+    cluster: &ClusterConfig,
+    node: &Handles,
+    partitions: &[PartitionHandle],
+    raft: Option<RaftHandles>,
+    cold: Option<ColdTier>,
+) -> Result<Arc<PackReader>, StartError> {
+    let region = PackRegion {
+        identity: node.identity,
+        config: cluster.region(&node.identity.region)?.clone(),
+        options: cluster.storage.clone(),
+        objects: cluster.objects.clone(),
+        clock: Arc::clone(&node.clock),
+        database: node.database.clone(),
+        chunks: Arc::clone(&node.chunks),
+        shards: Arc::clone(&node.shards),
+        groups: Arc::clone(&node.groups),
+        admissions: Arc::clone(&node.admissions),
+        stats: Arc::clone(&node.storage_stats),
+        raft,
+        system: partitions[usize::from(SYSTEM_PARTITION.0)].clone().into(),
+        outages: parking_lot::Mutex::default(),
+    };
+    Ok(Arc::new(PackReader::new(Arc::new(region), cold)))
+}
+
+/// Starts the workers under `supervisor`. Returns the compactor, which erasures also use.
+pub(crate) fn start(node: &Handles, reader: &Arc<PackReader>, supervisor: &Supervisor) -> Compactor {
+    if let Some(parent) = &node.parent {
+        parent
+            .handles
+            .storage_stats
+            .placements
+            .register(parent.id.name, &node.storage_stats);
+    }
+    let (quotas, consumers) = (Arc::clone(&node.quotas), Arc::clone(&node.consumers));
+    packs::start(reader, quotas, consumers, Arc::clone(&node.entropy), supervisor)
+}

@@ -1,0 +1,200 @@
+//! Determines which of the region's nodes can hold shards, and tracks their outages.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tokio::time::Instant;
+
+use crate::model::errors::RegionError;
+use crate::model::ids::NodeId;
+use crate::model::pack::{PackId, ShardState, Stripe};
+use crate::model::storage_class::Tier;
+use crate::model::storage_report::{DiskReport, DiskState, StorageReport};
+use crate::model::striping::{Candidate, Coding, Scheme, ShardHealth, StripeLayout};
+use crate::packs::region::PackRegion;
+
+/// The time since which each unreachable member, or member without a usable disk, has been down.
+pub(crate) type Outages = BTreeMap<NodeId, Instant>;
+
+/// The region's nodes at one moment.
+pub(crate) struct RegionLayout {
+    /// The nodes for hot and for warm stripes. Excludes nodes whose grace period has ended.
+    tiers: [StripeLayout; 2],
+    /// Nodes that are down, but whose grace period has not ended.
+    waiting: BTreeSet<NodeId>,
+    /// Reachable nodes that are being removed.
+    leaving: BTreeSet<NodeId>,
+    /// Whether every disk is less than half full.
+    is_half_empty: bool,
+}
+
+fn candidate(region: &PackRegion, node: NodeId, disks: &[DiskReport], tier: Tier) -> Candidate {
+    let is_in_service = |disk: &&DiskReport| {
+        matches!(
+            disk.state,
+            DiskState::Healthy | DiskState::Full | DiskState::ReadOnly
+        )
+    };
+    let disks = || disks.iter().filter(is_in_service);
+    let has_class = disks().any(|disk| disk.class == tier);
+    let sizes = disks()
+        .filter(|disk| disk.class == tier || !has_class)
+        .map(|disk| disk.total_bytes);
+    Candidate {
+        node,
+        zone: region.config.stripe_zone(node),
+        capacity_bytes: sizes.fold(0, u64::saturating_add),
+        has_room: disks().any(|disk| disk.state == DiskState::Healthy),
+    }
+}
+
+fn staying_nodes(region: &PackRegion) -> Vec<NodeId> {
+    let staying = region.raft.as_ref().map(|raft| raft.router.staying_nodes());
+    staying.unwrap_or_else(|| vec![region.identity.node])
+}
+
+impl RegionLayout {
+    /// Queries the region's nodes.
+    pub(super) async fn load(region: &PackRegion) -> Self {
+        region.layout(&region.reports().await)
+    }
+
+    fn new(region: &PackRegion, reports: &[(NodeId, Option<StorageReport>)]) -> Self {
+        let (staying, mut outages) = (staying_nodes(region), region.outages.lock());
+        let previous = std::mem::take(&mut *outages);
+        let empty = StripeLayout {
+            coding: region.config.coding,
+            factor: region.config.replication_factor().get().min(staying.len()),
+            nodes: Vec::new(),
+        };
+        let mut layout = Self {
+            tiers: [empty.clone(), empty],
+            waiting: BTreeSet::new(),
+            leaving: BTreeSet::new(),
+            is_half_empty: true,
+        };
+        for (node, report) in reports {
+            let disks = report.as_ref().map_or(&[][..], |report| &report.disks);
+            layout.is_half_empty &= disks
+                .iter()
+                .all(|disk| disk.available_bytes >= disk.total_bytes / 2);
+            let is_down = disks.iter().all(|disk| disk.state == DiskState::Failed);
+            if is_down {
+                let since = previous.get(node).copied().unwrap_or_else(Instant::now);
+                outages.insert(*node, since);
+                if since.elapsed() >= region.options.repair_after || !staying.contains(node) {
+                    continue;
+                }
+                layout.waiting.insert(*node);
+            } else if !staying.contains(node) {
+                layout.leaving.insert(*node);
+                continue;
+            }
+            for (layout, tier) in layout.tiers.iter_mut().zip(Tier::ALL) {
+                layout.nodes.push(candidate(region, *node, disks, tier));
+            }
+        }
+        layout
+    }
+
+    fn tier(&self, tier: Tier) -> &StripeLayout {
+        &self.tiers[usize::from(tier != Tier::Hot)]
+    }
+
+    /// Returns the scheme for new stripes. Full nodes do not count. Nodes in their grace period do,
+    /// so a restart delays packing instead of changing the scheme.
+    pub(crate) fn scheme(&self, tier: Tier) -> Option<Scheme> {
+        let mut layout = self.tier(tier).clone();
+        layout
+            .nodes
+            .retain(|node| node.has_room || self.waiting.contains(&node.node));
+        layout.scheme()
+    }
+
+    /// Returns the scheme and the holders for a new stripe.
+    pub(super) fn place(&self, tier: Tier, pack: PackId) -> Result<(Scheme, Vec<NodeId>), RegionError> {
+        let placed = self
+            .scheme(tier)
+            .and_then(|scheme| Some((scheme, self.tier(tier).place(pack, scheme)?)));
+        placed.ok_or_else(|| {
+            RegionError::unavailable(
+                "too few nodes are reachable and have free space for a new stripe: see `atoll storage status`",
+            )
+        })
+    }
+
+    /// Classifies a shard. `state` is `None` if the holder did not respond.
+    pub(super) fn health(&self, holder: NodeId, state: Option<ShardState>) -> ShardHealth {
+        let is_listed = self.tiers[0].nodes.iter().any(|node| node.node == holder);
+        match state {
+            Some(ShardState::Present) => ShardHealth::Healthy,
+            None if is_listed || self.leaving.contains(&holder) => ShardHealth::Waiting,
+            _ => ShardHealth::Lost,
+        }
+    }
+
+    /// Returns the shards to rebuild or move, each with its new holder.
+    pub(super) fn plan(
+        &self,
+        tier: Tier,
+        pack: PackId,
+        stripe: &Stripe,
+        health: &[ShardHealth],
+    ) -> Vec<(usize, NodeId)> {
+        self.tier(tier)
+            .plan(pack, stripe, health, self.waiting.is_empty())
+    }
+
+    /// Returns whether the chunks of a stripe should be encoded again with the current scheme.
+    pub(super) fn is_obsolete(&self, tier: Tier, pack: PackId, stripe: &Stripe) -> bool {
+        let (layout, Ok((best, _))) = (self.tier(tier), self.place(tier, pack)) else {
+            return false;
+        };
+        let mut holders = stripe.shards.iter().map(|shard| shard.node);
+        if best == stripe.scheme {
+            return false;
+        } else if holders.clone().any(|node| self.leaving.contains(&node)) {
+            return self
+                .plan(
+                    tier,
+                    pack,
+                    stripe,
+                    &vec![ShardHealth::Healthy; stripe.shards.len()],
+                )
+                .is_empty();
+        } else if layout.supports(stripe.scheme) {
+            return layout.scheme() == Some(best);
+        }
+        // No node can take over the lost shards. A narrower scheme restores redundancy, but must
+        // not fill the remaining disks.
+        let lost = holders
+            .by_ref()
+            .filter(|node| self.health(*node, None) == ShardHealth::Lost);
+        let redundancy = usize::from(stripe.scheme.parity).saturating_sub(lost.count());
+        usize::from(best.parity) > redundancy && (self.is_half_empty || !best.is_larger_than(stripe.scheme))
+    }
+}
+
+impl PackRegion {
+    /// Returns the layout for the result of [`Self::reports`].
+    pub(crate) fn layout(&self, reports: &[(NodeId, Option<StorageReport>)]) -> RegionLayout {
+        RegionLayout::new(self, reports)
+    }
+
+    /// Rejects the removal of a reachable node without which the configured scheme does not fit.
+    /// An unreachable node can always be removed, because that is how its disk is replaced.
+    pub(crate) fn check_removal(&self, node: NodeId) -> Result<(), RegionError> {
+        let remaining = staying_nodes(self).into_iter().filter(|other| *other != node);
+        let zones = remaining.map(|node| self.config.stripe_zone(node));
+        match self.config.coding {
+            Coding::Fixed(scheme)
+                if self.reachable().contains(&node) && scheme.capacity(zones) < scheme.width() =>
+            {
+                Err(RegionError::Conflict(format!(
+                    "without {node}, this region has too few nodes or zones for erasure_coding = \
+                     \"{scheme}\": add another node first, or change the scheme"
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+}

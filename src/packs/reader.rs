@@ -1,0 +1,377 @@
+//! Reads chunks from stripes and from the cold store.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+use futures_util::stream::{self, FuturesUnordered};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use crate::model::chunk::{Chunk, ChunkId};
+use crate::model::errors::RegionError;
+use crate::model::ids::NodeId;
+use crate::model::limits;
+use crate::model::pack::{Extent, Pack, PackId, Shard, ShardId, ShardState, Stripe};
+use crate::model::storage_class::Tier;
+use crate::packs::codec;
+use crate::packs::region::{PackRegion, TIMEOUT, unavailable};
+use crate::ports::clock::Clock as _;
+use crate::ports::cold::{ColdError, ColdTier};
+use crate::ports::store::{Durability, Family, WriteSet};
+use crate::storage::compression::decompress;
+use crate::wire::keys::chunks as keys;
+use crate::wire::packs::{self, PackRequest};
+
+/// Maximum time that a read waits for the latest catalog before it tries other regions.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of concurrent requests with which one caller checks for cold objects.
+const COLD_PROBES_MAX: usize = 16;
+/// Typical size of a cached chunk, which determines the size of the cache's tables.
+const CACHED_CHUNK_BYTES: u64 = 256 * 1024;
+
+#[derive(Clone)]
+struct ByLength;
+
+impl Weighter<ChunkId, Chunk> for ByLength {
+    fn weight(&self, _: &ChunkId, chunk: &Chunk) -> u64 {
+        chunk.bytes().len() as u64 + 1024
+    }
+}
+
+/// Reads the chunks in the region's packs.
+pub(crate) struct PackReader {
+    pub(crate) region: Arc<PackRegion>,
+    pub(super) cold: Option<ColdTier>,
+    /// Recently read warm and cold chunks.
+    cache: Cache<ChunkId, Chunk, ByLength>,
+    reconstructions: Semaphore,
+}
+
+impl PackReader {
+    pub(crate) fn new(region: Arc<PackRegion>, cold: Option<ColdTier>) -> Self {
+        let bytes = region.options.read_cache_bytes;
+        Self {
+            region,
+            cold,
+            cache: Cache::with_weighter((bytes / CACHED_CHUNK_BYTES) as usize, bytes, ByLength),
+            reconstructions: Semaphore::new(limits::RECONSTRUCTIONS_MAX),
+        }
+    }
+
+    pub(super) fn clear_cache(&self) {
+        self.cache.clear();
+    }
+
+    /// Records that a client has read a chunk of an `INTELLIGENT_TIERING` object.
+    pub(crate) fn record_access(&self, id: &ChunkId) {
+        let mut set = WriteSet::new();
+        set.put(
+            Family::Chunks,
+            &keys::access(id),
+            &packs::encode(&self.region.clock.now()),
+        );
+        // A lost record only delays a promotion.
+        drop(self.region.database.submit(set, Durability::Deferred));
+    }
+
+    pub(super) async fn locate(&self, ids: &[ChunkId]) -> Result<Vec<Option<(Pack, Extent)>>, RegionError> {
+        if !self.region.chunks.has_packs() {
+            return Ok(vec![None; ids.len()]);
+        }
+        let ids = ids.to_vec();
+        self.region
+            .catalog(move |catalog| ids.iter().map(|id| catalog.locate(id)).collect())
+            .await
+    }
+
+    /// Like [`Self::locate`], but first tries to bring the local catalog up to date.
+    async fn locate_latest(&self, ids: &[ChunkId]) -> Result<Vec<Option<(Pack, Extent)>>, RegionError> {
+        if self.region.chunks.has_packs() {
+            let _ = timeout(CATCH_UP_TIMEOUT, self.region.catch_up()).await;
+        }
+        self.locate(ids).await
+    }
+
+    /// Reads a chunk if the local catalog lists it in an active stripe, in which case it probably
+    /// has no replicas. Returns `None` on any failure.
+    pub(crate) async fn read_striped(&self, id: ChunkId) -> Option<Chunk> {
+        let (pack, extent) = self.locate(&[id]).await.ok()?.pop()??;
+        match pack.is_active() && pack.stripe.is_some() {
+            true => self.read_cached(id, &pack, extent).await.ok(),
+            false => None,
+        }
+    }
+
+    /// Reads a chunk from any pack. Returns `None` if no pack can supply it.
+    pub(crate) async fn read(&self, id: ChunkId) -> Option<Chunk> {
+        let mut failed = None;
+        // A pack can be replaced during the read.
+        loop {
+            let location = self.locate_latest(&[id]).await.ok()?.pop()??;
+            if failed.as_ref() == Some(&location) {
+                return None;
+            }
+            match self.read_cached(id, &location.0, location.1).await {
+                Ok(chunk) => return Some(chunk),
+                Err(error) => tracing::debug!(%id, %error, "failed to read a chunk from a pack"),
+            }
+            failed = Some(location);
+        }
+    }
+
+    /// Explains why the pack that has a chunk cannot supply it, or returns `None` if there is none.
+    pub(crate) async fn explain_failure(&self, id: ChunkId) -> Option<RegionError> {
+        let (pack, _) = self.locate(&[id]).await.ok()?.pop()??;
+        let cause = match (pack.tier, pack.is_lost()) {
+            (Tier::Cold, false) => "the cold store cannot be read",
+            (Tier::Cold, true) => "it is missing from the cold store",
+            _ => "too few of its shards are readable",
+        };
+        Some(RegionError::unavailable(format!(
+            "the object data in pack {} is unavailable because {cause}, and no other reachable region \
+             has it: try again later; an operator can check `atoll storage status` and `atoll verify`",
+            pack.id
+        )))
+    }
+
+    async fn read_cached(&self, id: ChunkId, pack: &Pack, extent: Extent) -> Result<Chunk, RegionError> {
+        if let Some(chunk) = self.cache.get(&id) {
+            return Ok(chunk);
+        }
+        let chunk = Box::pin(self.read_at(id, pack, extent)).await?;
+        if pack.tier != Tier::Hot {
+            self.cache.insert(id, chunk.clone());
+        }
+        Ok(chunk)
+    }
+
+    /// Reads and verifies a chunk at a known location.
+    pub(super) async fn read_at(
+        &self,
+        id: ChunkId,
+        pack: &Pack,
+        extent: Extent,
+    ) -> Result<Chunk, RegionError> {
+        let stored = match &pack.stripe {
+            Some(stripe) => {
+                let pieces = stripe.pieces(extent.range());
+                match &try_join_all(pieces.map(|(index, range)| self.read_piece(stripe, index, range)))
+                    .await?[..]
+                {
+                    [only] => only.clone(),
+                    pieces => pieces.concat().into(),
+                }
+            }
+            None => self.read_cold(pack, extent).await?,
+        };
+        let verify = move || Some(Chunk::new(id.scope(), decompress(stored, extent.len as usize)?));
+        let chunk = self.region.database.blocking.run(verify).await?;
+        let mismatch = || RegionError::unavailable(format!("chunk {id} in pack {} is corrupt", pack.id));
+        chunk.filter(|chunk| chunk.id() == id).ok_or_else(mismatch)
+    }
+
+    /// Reads a range of a data shard, and reconstructs the range if the shard is unreadable.
+    async fn read_piece(
+        &self,
+        stripe: &Stripe,
+        index: usize,
+        range: Range<u32>,
+    ) -> Result<Bytes, RegionError> {
+        let shard = &stripe.shards[index];
+        if self.region.reachable().contains(&shard.node)
+            && let Ok(bytes) = self.region.read_shard(shard, range.clone()).await
+        {
+            return Ok(bytes);
+        }
+        let _permit = self.reconstructions.acquire().await;
+        let alignment = limits::SHARD_ALIGNMENT_BYTES;
+        let aligned = range.start / alignment * alignment..range.end.next_multiple_of(alignment);
+        let skipped = (range.start - aligned.start) as usize;
+        let rebuilt = self.reconstruct(stripe, &[index], aligned).await?;
+        self.region.stats.tally.lock().degraded_reads += 1;
+        Ok(rebuilt[0].slice(skipped..skipped + range.len()))
+    }
+
+    /// Computes an aligned range of the shards at the indexes `wanted` from the other shards.
+    pub(super) async fn reconstruct(
+        &self,
+        stripe: &Stripe,
+        wanted: &[usize],
+        range: Range<u32>,
+    ) -> Result<Vec<Bytes>, RegionError> {
+        let (scheme, reachable) = (stripe.scheme, self.region.reachable());
+        let mut sources: Vec<usize> = (0..stripe.shards.len()).collect();
+        sources.retain(|index| reachable.contains(&stripe.shards[*index].node));
+        sources.sort_by_key(|index| wanted.contains(index));
+        let mut sources = sources.into_iter();
+        let read = |index: usize| {
+            let reading = self.region.read_shard(&stripe.shards[index], range.clone());
+            async move { (index, reading.await) }
+        };
+        let mut reads: FuturesUnordered<_> = sources.by_ref().take(scheme.data.into()).map(read).collect();
+        let mut shards = vec![None; stripe.shards.len()];
+        while let Some((index, result)) = reads.next().await {
+            match result {
+                Ok(bytes) => shards[index] = Some(bytes),
+                Err(_) => reads.extend(sources.next().map(read)),
+            }
+        }
+        let (count, wanted) = (shards.iter().flatten().count(), wanted.to_vec());
+        let decoded = self
+            .region
+            .database
+            .blocking
+            .run(move || codec::decode(scheme, &shards, &wanted));
+        decoded.await?.ok_or_else(|| {
+            let pack = stripe.shards[0].id.pack;
+            RegionError::unavailable(format!(
+                "only {count} shards of the {scheme} pack {pack} are readable"
+            ))
+        })
+    }
+
+    async fn read_cold(&self, pack: &Pack, extent: Extent) -> Result<Bytes, RegionError> {
+        let (cold, path) = self.cold_path(pack.id).await?;
+        let read = self
+            .on_cold(TIMEOUT, cold.store.read(&path, extent.range()))
+            .await;
+        if let Err(error @ (ColdError::Corrupt(_) | ColdError::Missing(_))) = &read
+            && pack.is_active()
+            && let Ok(Some(_)) = self
+                .region
+                .retire(pack, matches!(error, ColdError::Missing(_)))
+                .await
+        {
+            tracing::error!(pack = %pack.id, %error, "a cold pack is unreadable; fetching its chunks from other regions");
+        }
+        read.map_err(unavailable)
+    }
+
+    /// Returns the cold tier and the path of a pack in it.
+    pub(super) async fn cold_path(&self, pack: PackId) -> Result<(&ColdTier, String), RegionError> {
+        let unconfigured = "this node has no cold tier: add [region.cold] to its regions.toml";
+        let cold = self
+            .cold
+            .as_ref()
+            .ok_or_else(|| RegionError::unavailable(unconfigured))?;
+        let totals = self.region.catalog(|catalog| catalog.totals()).await?;
+        let totals = totals.ok_or_else(|| RegionError::unavailable("the pack catalog is being installed"))?;
+        Ok((cold, cold.path(totals.id, pack)))
+    }
+
+    /// Awaits a request to the cold store, and records whether the store is available.
+    pub(super) async fn on_cold<T>(
+        &self,
+        limit: Duration,
+        request: impl Future<Output = Result<T, ColdError>>,
+    ) -> Result<T, ColdError> {
+        let timed_out = || ColdError::Unavailable(format!("no response within {} s", limit.as_secs()));
+        let result = timeout(limit, request).await.unwrap_or_else(|_| Err(timed_out()));
+        let error = result
+            .as_ref()
+            .err()
+            .filter(|error| matches!(error, ColdError::Unavailable(_)));
+        self.region.stats.tally.lock().cold_error = error.map(ToString::to_string);
+        result
+    }
+
+    pub(super) async fn is_in_cold_store(&self, pack: PackId) -> Result<bool, RegionError> {
+        let (cold, path) = self.cold_path(pack).await?;
+        self.on_cold(TIMEOUT, cold.store.exists(&path))
+            .await
+            .map_err(unavailable)
+    }
+
+    /// Returns the states of shards. Omits the shards of holders that do not respond.
+    pub(super) async fn probe(&self, shards: Vec<Shard>) -> BTreeMap<ShardId, ShardState> {
+        let (reachable, mut by_node) = (
+            self.region.reachable(),
+            BTreeMap::<NodeId, BTreeSet<ShardId>>::new(),
+        );
+        for shard in shards.iter().filter(|shard| reachable.contains(&shard.node)) {
+            by_node.entry(shard.node).or_default().insert(shard.id);
+        }
+        let calls = by_node.into_iter().map(|(node, ids)| async move {
+            let request = PackRequest::ProbeShards(ids.iter().copied().collect());
+            let states = self.region.call::<Vec<ShardState>>(node, request).await;
+            ids.into_iter().zip(states.unwrap_or_default())
+        });
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    /// Returns, for up to [`limits::CHUNK_PAGE_MAX`] chunks, whether a pack can supply each.
+    ///
+    /// # Errors
+    /// Fails if a chunk is in the cold store and the store is unavailable.
+    pub(crate) async fn available(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
+        let located = self.locate(ids).await?;
+        let available = self.available_at(&located).await?;
+        if !available.contains(&false) {
+            return Ok(available);
+        }
+        match self.locate_latest(ids).await? {
+            latest if latest == located => Ok(available),
+            latest => self.available_at(&latest).await,
+        }
+    }
+
+    async fn available_at(&self, located: &[Option<(Pack, Extent)>]) -> Result<Vec<bool>, RegionError> {
+        fn pieces((pack, extent): &(Pack, Extent)) -> impl Iterator<Item = Shard> {
+            let stripes = pack.stripe.iter();
+            stripes.flat_map(|stripe| {
+                stripe
+                    .pieces(extent.range())
+                    .map(|(index, _)| stripe.shards[index])
+            })
+        }
+        let is_present =
+            |states: &BTreeMap<_, _>, shard: &Shard| states.get(&shard.id) == Some(&ShardState::Present);
+        let mut states = self
+            .probe(located.iter().flatten().flat_map(pieces).collect())
+            .await;
+        let (mut others, mut cold) = (Vec::new(), BTreeSet::new());
+        for location @ (pack, _) in located.iter().flatten() {
+            if pack.stripe.is_none() {
+                cold.insert(pack.id);
+            } else if !pieces(location).all(|shard| is_present(&states, &shard)) {
+                others.extend_from_slice(pack.shards());
+            }
+        }
+        states.extend(self.probe(others).await);
+        let checks = cold
+            .into_iter()
+            .map(|id| async move { self.is_in_cold_store(id).await.map(|exists| (id, exists)) });
+        let checks = stream::iter(checks.collect::<Vec<_>>()).buffered(COLD_PROBES_MAX);
+        let cold: BTreeMap<PackId, bool> = checks.try_collect().await?;
+        let is_available = |location @ (pack, _): &(Pack, Extent)| match &pack.stripe {
+            None => cold[&pack.id],
+            Some(stripe) => {
+                let present = stripe.shards.iter().filter(|shard| is_present(&states, shard));
+                present.count() >= stripe.scheme.data.into()
+                    || pieces(location).all(|shard| is_present(&states, &shard))
+            }
+        };
+        Ok(located
+            .iter()
+            .map(|location| location.as_ref().is_some_and(is_available))
+            .collect())
+    }
+
+    /// Removes the chunks that are in an active pack from `ids`. Such a chunk is as durable as a
+    /// chunk on a majority of replicas.
+    pub(crate) async fn retain_unpacked(&self, ids: &mut Vec<ChunkId>) -> Result<(), RegionError> {
+        if self.locate(ids).await?.iter().any(Option::is_some) {
+            self.region.catch_up().await?;
+            let mut located = self.locate(ids).await?.into_iter();
+            ids.retain(|_| !located.next().flatten().is_some_and(|(pack, _)| pack.is_active()));
+        }
+        Ok(())
+    }
+}

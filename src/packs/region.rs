@@ -1,0 +1,411 @@
+//! Access to the pack catalog, the shards and the reference indexes of the region's nodes.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+
+use crate::admission::Admissions;
+use crate::config::{ObjectsOptions, RegionConfig, StorageOptions};
+use crate::model::chunk::ChunkId;
+use crate::model::errors::RegionError;
+use crate::model::ids::{NodeId, PartitionId};
+use crate::model::limits;
+use crate::model::mutation::{self, Mutation};
+use crate::model::pack::{Pack, PackChange, PackId, PackState, Shard, ShardId};
+use crate::model::partition_set::PartitionSet;
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::storage_class::{Demand, Tier};
+use crate::model::storage_report::{StorageReport, StorageTally};
+use crate::model::striping::weighted_score;
+use crate::packs::layout::Outages;
+use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::ports::error_chain;
+use crate::ports::shards::ShardStore;
+use crate::region::{CallKind, RaftHandles};
+use crate::storage::chunk_demand::DemandReader;
+use crate::storage::pack_catalog::PackCatalog;
+use crate::storage::partition::ReadError;
+use crate::storage::{Database, NodeChunks, crc64};
+use crate::supervision::Throttle;
+use crate::topology::counterparts::Counterparts;
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::wire::packs::{PackRequest, Survey};
+use crate::wire::requests::{PeerRequest, decode_response, encode_response};
+
+/// Timeout for a request to another node, and for catching up with a leader.
+pub(super) const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
+
+/// Converts a local storage error.
+pub(super) fn unavailable(error: impl std::error::Error + 'static) -> RegionError {
+    RegionError::unavailable(error_chain(&error))
+}
+
+/// The results of one engine's latest scans.
+#[derive(Default)]
+pub struct StorageStats {
+    pub(crate) tally: Mutex<StorageTally>,
+    /// Empty in a placement's engine.
+    pub(crate) placements: Counterparts<Self>,
+}
+
+/// This node's client and server for [`PackRequest`]s.
+pub(crate) struct PackRegion {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) config: RegionConfig,
+    pub(crate) options: StorageOptions,
+    pub(crate) objects: ObjectsOptions,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) database: Database,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) shards: Arc<dyn ShardStore>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) admissions: Arc<Admissions>,
+    pub(crate) stats: Arc<StorageStats>,
+    /// `None` in a single-node region.
+    pub(crate) raft: Option<RaftHandles>,
+    /// The system partition. The lock is held for each change, because the partition's queue keeps
+    /// only the latest change.
+    pub(crate) system: tokio::sync::Mutex<PartitionHandle>,
+    pub(crate) outages: Mutex<Outages>,
+}
+
+impl PackRegion {
+    /// Reads this node's replica of the catalog, which may be outdated.
+    pub(super) async fn catalog<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(PackCatalog<'_>) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, RegionError> {
+        Ok(self.database.run(|store| read(PackCatalog(store))).await??)
+    }
+
+    /// Returns the page of the catalog that follows `after`, and advances the cursor.
+    pub(super) async fn next_page(
+        &self,
+        after: &mut Option<PackId>,
+    ) -> Result<Option<Vec<Pack>>, RegionError> {
+        let cursor = *after;
+        let page = self.catalog(move |catalog| catalog.page(cursor)).await?;
+        *after = page.last().map(|pack| pack.id);
+        Ok(after.map(|_| page))
+    }
+
+    /// Waits until the local catalog has every change that was committed before the call.
+    pub(super) async fn catch_up(&self) -> Result<(), RegionError> {
+        self.catch_up_with(SYSTEM_PARTITION).await
+    }
+
+    async fn catch_up_with(&self, partition: PartitionId) -> Result<(), RegionError> {
+        let Some(raft) = &self.raft else { return Ok(()) };
+        let caught_up = timeout(TIMEOUT, Box::pin(raft.reads.catch_up_with_leader(partition))).await;
+        caught_up.map_err(|_| {
+            RegionError::unavailable(format!("partition {partition} has no responsive leader"))
+        })?
+    }
+
+    /// Returns the reachable members of the region, starting with this node.
+    pub(super) fn reachable(&self) -> Vec<NodeId> {
+        let others = self.raft.iter().flat_map(|raft| raft.router.reachable_peers());
+        [self.identity.node].into_iter().chain(others).collect()
+    }
+
+    /// Returns whether this node is the custodian of a pack.
+    pub(super) fn is_custodian(&self, pack: PackId) -> bool {
+        let score = |node: &NodeId| weighted_score(pack.0, node.as_str().as_bytes(), 1);
+        self.reachable()
+            .into_iter()
+            .max_by(|a, b| score(a).total_cmp(&score(b)))
+            == Some(self.identity.node)
+    }
+
+    /// Returns whether this node should scan the catalog.
+    pub(super) fn has_work(&self) -> bool {
+        let is_member = |raft: &RaftHandles| raft.router.region_nodes().contains(&self.identity.node);
+        self.chunks.has_packs()
+            && self.groups.expelled().is_none()
+            && self.raft.as_ref().is_none_or(is_member)
+    }
+
+    /// Pauses for as long as a step has taken, if client requests are in flight.
+    pub(super) async fn throttle(&self, started: Instant) {
+        if self.admissions.in_flight() > 0 {
+            Throttle::HALF.pause(started).await;
+        }
+    }
+
+    pub(super) async fn call<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: PackRequest,
+    ) -> Result<T, RegionError> {
+        let response = match &self.raft {
+            _ if node == self.identity.node => {
+                let handled = timeout(TIMEOUT, Box::pin(self.handle(request))).await;
+                handled.map_err(|_| {
+                    RegionError::unavailable(format!("the storage of {node} does not respond"))
+                })?
+            }
+            Some(raft) => {
+                let request = PeerRequest::Packs(Box::new(request)).encode();
+                let called = Box::pin(raft.router.call(node, CallKind::AnyReplica, request, TIMEOUT)).await;
+                called.map_err(|error| RegionError::unavailable(error.reason))?
+            }
+            None => {
+                return Err(RegionError::unavailable(format!(
+                    "{node} is not a node of this region"
+                )));
+            }
+        };
+        decode_response::<Result<T, RegionError>>(&response)?
+    }
+
+    /// Serves a request from a node of this region.
+    pub(crate) async fn handle(&self, request: PackRequest) -> Bytes {
+        match request {
+            PackRequest::Commit(change) => encode_response(&self.propose(change).await),
+            PackRequest::PutShard(shard, tier, bytes) => {
+                encode_response(&self.store_shard(shard, tier, bytes).await)
+            }
+            PackRequest::ReadShard(id, range) => {
+                encode_response(&self.shards.read(id, range).await.map_err(unavailable))
+            }
+            PackRequest::ProbeShards(ids) => {
+                encode_response(&self.shards.probe(ids).await.map_err(unavailable))
+            }
+            PackRequest::DeleteShard(id) => encode_response(&self.delete_unclaimed(vec![id]).await),
+            PackRequest::Survey {
+                chunks,
+                is_linearizable,
+            } => encode_response(&self.survey_locally(chunks, is_linearizable).await),
+            PackRequest::Report => encode_response(&Ok::<_, RegionError>(self.report())),
+        }
+    }
+
+    async fn propose(&self, change: PackChange) -> Result<(), RegionError> {
+        let (system, (done, result)) = (self.system.lock().await, oneshot::channel());
+        system.send(PartitionMessage::Maintain(
+            Maintenance::ChangePack(Box::new(change)),
+            Some(done),
+        ));
+        let result = result
+            .await
+            .unwrap_or_else(|_| Err("the partition has stopped".to_owned()));
+        result.map_err(|reason| RegionError::unavailable(format!("cannot change the pack catalog: {reason}")))
+    }
+
+    /// Commits a change. Returns `false` if another change has preceded or superseded it.
+    pub(super) async fn commit(&self, change: PackChange) -> Result<bool, RegionError> {
+        let (id, expected) = match &change {
+            PackChange::Put(pack, _) => (pack.id, Some(pack.clone())),
+            PackChange::Delete { id, .. } => (*id, None),
+        };
+        let leader = match &self.raft {
+            Some(raft) => timeout(TIMEOUT, raft.router.leader_of(SYSTEM_PARTITION)).await,
+            None => Ok(Ok(self.identity.node)),
+        };
+        let leader = leader.map_err(|_| RegionError::NotLeader { leader: None })??;
+        self.call::<()>(leader, PackRequest::Commit(change)).await?;
+        self.catch_up().await?;
+        Ok(self
+            .catalog(move |catalog| catalog.packs_if_complete(&[id]))
+            .await?
+            == Some(vec![expected]))
+    }
+
+    /// Retires a pack. Returns the new record, or `None` if the record has changed.
+    pub(super) async fn retire(&self, pack: &Pack, is_lost: bool) -> Result<Option<Pack>, RegionError> {
+        let since = self.clock.now();
+        let retired = pack.with_state(PackState::Retired { since, is_lost });
+        Ok(self
+            .commit(PackChange::Put(retired.clone(), Vec::new()))
+            .await?
+            .then_some(retired))
+    }
+
+    pub(super) async fn read_shard(&self, shard: &Shard, range: Range<u32>) -> Result<Bytes, RegionError> {
+        let len = range.len();
+        let bytes: Bytes = self
+            .call(shard.node, PackRequest::ReadShard(shard.id, range))
+            .await?;
+        (bytes.len() == len)
+            .then_some(bytes)
+            .ok_or_else(RegionError::unexpected)
+    }
+
+    /// Stores shards on their holders.
+    pub(super) async fn put_shards(
+        &self,
+        tier: Tier,
+        shards: &[Shard],
+        data: Vec<Bytes>,
+    ) -> Result<(), RegionError> {
+        let puts = shards.iter().zip(data);
+        let puts = puts
+            .map(|(shard, bytes)| self.call::<()>(shard.node, PackRequest::PutShard(*shard, tier, bytes)));
+        join_all(puts).await.into_iter().collect()
+    }
+
+    async fn store_shard(&self, shard: Shard, tier: Tier, bytes: Bytes) -> Result<(), RegionError> {
+        let range = 0..bytes.len() as u32;
+        self.shards
+            .put(shard.id, tier, bytes)
+            .await
+            .map_err(unavailable)?;
+        let stored = self.shards.read(shard.id, range).await.map_err(unavailable)?;
+        let mismatch = || RegionError::unavailable(format!("shard {} does not match its checksum", shard.id));
+        (crc64(&[&stored]) == shard.checksum)
+            .then_some(())
+            .ok_or_else(mismatch)
+    }
+
+    /// Requests the deletion of obsolete shards. The holders' sweeps make up for any failure.
+    pub(super) async fn discard(&self, shards: &[Shard]) {
+        let deletions = shards
+            .iter()
+            .map(|shard| self.call::<()>(shard.node, PackRequest::DeleteShard(shard.id)));
+        join_all(deletions).await;
+    }
+
+    /// Deletes the local shards among `ids` that the latest catalog does not claim.
+    pub(super) async fn delete_unclaimed(&self, ids: Vec<ShardId>) -> Result<(), RegionError> {
+        self.catch_up().await?;
+        let packs: Vec<PackId> = ids.iter().map(|id| id.pack).collect();
+        let packs = self
+            .catalog(move |catalog| catalog.packs_if_complete(&packs))
+            .await?;
+        let ignores_writers = mutation::is_on(Mutation::SweepShardsInFlight);
+        for (id, pack) in ids.into_iter().zip(packs.into_iter().flatten()) {
+            let pack = pack.filter(|pack| !ignores_writers || pack.stripe.is_some());
+            if !pack.is_some_and(|pack| pack.claims(id, self.identity.node)) {
+                self.shards.remove(id).await.map_err(unavailable)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the combined demand of the region's nodes for each chunk.
+    ///
+    /// # Errors
+    /// Fails unless all reachable nodes respond, and together have the references of all partitions.
+    pub(super) async fn survey(
+        &self,
+        ids: &[ChunkId],
+        is_linearizable: bool,
+    ) -> Result<Vec<Demand>, RegionError> {
+        let mut demands = vec![Demand::default(); ids.len()];
+        for (ids, demands) in ids
+            .chunks(limits::CHUNK_PAGE_MAX)
+            .zip(demands.chunks_mut(limits::CHUNK_PAGE_MAX))
+        {
+            let request = || PackRequest::Survey {
+                chunks: ids.to_vec(),
+                is_linearizable,
+            };
+            let calls = self
+                .reachable()
+                .into_iter()
+                .map(|node| self.call::<Survey>(node, request()));
+            let mut incomplete = PartitionSet::all(self.identity.partitions);
+            for survey in try_join_all(calls).await? {
+                if survey.demands.len() != ids.len() {
+                    return Err(RegionError::unexpected());
+                }
+                incomplete = incomplete.difference(&survey.complete);
+                demands
+                    .iter_mut()
+                    .zip(survey.demands)
+                    .for_each(|(total, demand)| total.merge(demand));
+            }
+            if let Some(partition) = incomplete.iter().next() {
+                return Err(RegionError::unavailable(format!(
+                    "no reachable node has all rows and manifests of partition {partition}: if this \
+                     persists, start the region's nodes and run `atoll verify`"
+                )));
+            }
+        }
+        Ok(demands)
+    }
+
+    async fn survey_locally(&self, ids: Vec<ChunkId>, is_linearizable: bool) -> Result<Survey, RegionError> {
+        let generations = || {
+            self.identity
+                .partitions
+                .ids()
+                .map(|id| (id, self.groups.replica_generation(id)))
+        };
+        let held: BTreeSet<_> = generations()
+            .filter(|(_, generation)| generation.is_some())
+            .collect();
+        // A write holds its pins until its row is committed, so pins are checked before rows.
+        let stored = self.chunks.stored();
+        let pinned: Vec<bool> = ids.iter().map(|id| stored.is_pinned(id)).collect();
+        if is_linearizable {
+            self.catch_up().await?;
+            try_join_all(held.iter().map(|(id, _)| self.catch_up_with(*id))).await?;
+        }
+        let incomplete = self.chunks.incomplete_partitions().await.map_err(unavailable)?;
+        let mut demands = self.demands(ids.clone()).await?;
+        let has_replicas = stored.has(&ids).await.map_err(unavailable)?;
+        for ((demand, is_pinned), has_replica) in demands.iter_mut().zip(pinned).zip(has_replicas) {
+            demand.needs_pack = (is_pinned || demand.is_referenced()) && !has_replica;
+        }
+        let unchanged = generations().filter(|entry| held.contains(entry));
+        let complete = unchanged
+            .map(|(id, _)| id)
+            .collect::<PartitionSet>()
+            .difference(&incomplete);
+        Ok(Survey { complete, demands })
+    }
+
+    /// Returns the demand of this node's rows for each chunk.
+    pub(super) async fn demands(&self, ids: Vec<ChunkId>) -> Result<Vec<Demand>, RegionError> {
+        let led: PartitionSet = self
+            .identity
+            .partitions
+            .ids()
+            .filter(|id| self.groups.leads_group(*id))
+            .collect();
+        let now = self.clock.now();
+        let read = self.database.run(move |store| {
+            let reader = DemandReader { store, now };
+            ids.iter()
+                .map(|id| reader.demand(id, &led))
+                .collect::<Result<Vec<_>, _>>()
+        });
+        Ok(read.await??)
+    }
+
+    fn report(&self) -> StorageReport {
+        let mut tally = self.stats.tally.lock().clone();
+        for (_, placement) in self.stats.placements.running() {
+            tally.merge(placement.tally.lock().clone());
+        }
+        let disks = self.shards.disks();
+        StorageReport { disks, tally }
+    }
+
+    /// Returns the report of each member of the region, or `None` for a node that does not respond.
+    pub(crate) async fn reports(&self) -> Vec<(NodeId, Option<StorageReport>)> {
+        let members = self.raft.as_ref().map(|raft| raft.router.region_nodes());
+        let reachable = &self.reachable();
+        let calls = members
+            .unwrap_or_else(|| reachable.clone())
+            .into_iter()
+            .map(|node| async move {
+                match reachable.contains(&node) {
+                    true => (node, self.call(node, PackRequest::Report).await.ok()),
+                    false => (node, None),
+                }
+            });
+        join_all(calls).await
+    }
+}

@@ -1,0 +1,83 @@
+//! Detects corrupt shards and failed disks on this node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::model::pack::Pack;
+use crate::model::storage_report::DiskState;
+use crate::packs::region::PackRegion;
+use crate::packs::sweeper::list_shards;
+use crate::ports::clock::Clock as _;
+use crate::ports::shards::ShardError;
+use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
+
+/// Limits scrubbing to 1/16 of the disks' time, like the scrubbing of replicas.
+const THROTTLE: Throttle = Throttle::new(15);
+/// Interval at which the chunk store adapts to changed disks.
+const DISK_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(super) fn start(region: &Arc<PackRegion>, supervisor: &Supervisor) {
+    let interval = region.options.scrub_interval;
+    let schedule = Schedule::every(interval).first_after(interval.min(region.options.pack_interval));
+    supervisor.spawn_periodic(Spec::new("shard-scrubber"), schedule, Arc::clone(region), scrub);
+    supervisor.spawn_periodic(
+        Spec::new("disks"),
+        Schedule::every(DISK_INTERVAL),
+        Arc::clone(region),
+        follow_disks,
+    );
+}
+
+/// Reads every shard. The store then reports the corrupt shards to the repairer's probes.
+async fn scrub(region: Arc<PackRegion>, activity: Activity) -> Result<(), Failure> {
+    // A pass can take days, so a node that restarts often must not always start at the same place.
+    let first = (region.clock.now().as_millis() / 1000) as u8;
+    for step in (0..=u8::MAX).filter(|_| region.has_work()) {
+        for (id, pack) in list_shards(&region, first.wrapping_add(step))
+            .await
+            .map_err(external)?
+        {
+            let Some(Pack {
+                stripe: Some(stripe), ..
+            }) = pack
+            else {
+                continue;
+            };
+            let started = Instant::now();
+            if let Err(error @ ShardError::Corrupt { .. }) =
+                region.shards.read(id, 0..stripe.shard_bytes).await
+            {
+                tracing::error!(%error, "found a corrupt shard; rebuilding it from the other shards");
+            }
+            THROTTLE.pause(started).await;
+        }
+        activity.set_progress(u64::from(step) + 1, Some(256));
+    }
+    Ok(())
+}
+
+/// Refetches the replicas of lost disks and drains disks. Fails while a disk has failed, which
+/// degrades the node's health.
+async fn follow_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Failure> {
+    loop {
+        let changes = region.chunks.stored().follow_disks().await.map_err(external)?;
+        if changes.has_lost_chunks {
+            region.chunks.new_references.request_rescan();
+        }
+        if !changes.is_moving {
+            break;
+        }
+    }
+    let mut disks = region.shards.disks().into_iter();
+    match disks.find(|disk| matches!(disk.state, DiskState::Failed | DiskState::ReadOnly)) {
+        Some(disk) => Err(format!(
+            "the disk {} is unusable: {}",
+            disk.path,
+            disk.error.unwrap_or_default()
+        )
+        .into()),
+        None => Ok(()),
+    }
+}

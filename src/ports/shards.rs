@@ -1,0 +1,71 @@
+//! Shard port: the erasure-coded shards on the local disks.
+//!
+//! Implemented with one file per shard, and in memory for simulation. Both implementations pass the
+//! tests in `storage/shards/shards_test.rs`.
+
+use std::ops::Range;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use crate::model::pack::{ShardId, ShardState};
+use crate::model::storage_class::Tier;
+use crate::model::storage_report::DiskReport;
+use crate::ports::store::StoreError;
+
+/// Error from a shard store operation.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ShardError {
+    #[error("shard {0} is missing")]
+    Missing(ShardId),
+    #[error("shard {id} is corrupt: {detail}")]
+    Corrupt { id: ShardId, detail: String },
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// Stores immutable shards. An operation may still take effect if its future is dropped.
+#[async_trait]
+pub trait ShardStore: Send + Sync + 'static {
+    /// Durably stores a shard on a disk for `tier`.
+    ///
+    /// # Errors
+    /// Fails if no disk has room, or the write fails.
+    async fn put(&self, id: ShardId, tier: Tier, bytes: Bytes) -> Result<(), ShardError>;
+
+    /// Reads and verifies a byte range of a shard.
+    ///
+    /// # Errors
+    /// Returns [`ShardError::Corrupt`] if the range is unreadable, after which [`Self::probe`]
+    /// reports the shard as corrupt. Other ranges may still be readable.
+    async fn read(&self, id: ShardId, range: Range<u32>) -> Result<Bytes, ShardError>;
+
+    /// Returns the state of each shard, in the order of `ids`. Does not read shard data.
+    ///
+    /// # Errors
+    /// Fails if the runtime is shutting down.
+    async fn probe(&self, ids: Vec<ShardId>) -> Result<Vec<ShardState>, ShardError>;
+
+    /// Deletes a shard, or the remains of an interrupted `put`. Succeeds if there is neither.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be deleted.
+    async fn remove(&self, id: ShardId) -> Result<(), ShardError>;
+
+    /// Lists the shards of the packs in a [bucket](crate::model::pack::PackId::bucket), including
+    /// incomplete shards.
+    ///
+    /// # Errors
+    /// Fails if the runtime is shutting down. Unreadable disks are skipped.
+    async fn list(&self, bucket: u8) -> Result<Vec<ShardId>, ShardError>;
+
+    /// Rewrites a shard of `len` bytes if it is on a draining disk, on a disk of the wrong class, or
+    /// not encrypted although it should be.
+    ///
+    /// # Errors
+    /// Fails if the shard must be moved but cannot be.
+    async fn relocate(&self, id: ShardId, tier: Tier, len: u32) -> Result<(), ShardError>;
+
+    /// Returns the node's disks as of their last check. Does not block.
+    fn disks(&self) -> Vec<DiskReport>;
+}

@@ -1,0 +1,133 @@
+//! Derives from this node's rows where a chunk must be stored. All functions block on disk I/O.
+
+use std::ops::ControlFlow;
+
+use crate::model::chunk::ChunkId;
+use crate::model::hlc::WallTime;
+use crate::model::ids::PartitionId;
+use crate::model::limits;
+use crate::model::partition_set::PartitionSet;
+use crate::model::rows::{ObjectSummary, Row, manifests_of};
+use crate::model::storage_class::{Demand, Tier};
+use crate::model::workspace::RowSource as _;
+use crate::ports::store::{Family, Store, WriteSet};
+use crate::storage::chunk_references::{all_needed_by, reference_key};
+use crate::storage::pack_catalog::{PackCatalog, continue_if};
+use crate::storage::partition::{ObjectReader, ReadError, StoredRows, read_value, scan};
+use crate::wire::keys::chunks as keys;
+use crate::wire::keys::references::Referrer;
+use crate::wire::keys::row::{KeyRange, RowKey};
+use crate::wire::packs::decode;
+
+/// Maximum number of rows that are read for one chunk. A chunk with more references stays hot.
+const ROWS_MAX: usize = 10_000;
+
+/// Reads the demand for chunks at the time `now`.
+#[derive(Clone, Copy)]
+pub struct DemandReader<'a> {
+    pub store: &'a dyn Store,
+    pub now: WallTime,
+}
+
+impl DemandReader<'_> {
+    /// Returns the demand of this node's rows. Only the rows of `led` count toward [`Demand::rows`].
+    pub fn demand(self, chunk: &ChunkId, led: &PartitionSet) -> Result<Demand, ReadError> {
+        let rows = all_needed_by(self.store, chunk, ROWS_MAX)?;
+        let mut demand = Demand {
+            tier: (rows.len() == ROWS_MAX).then_some(Tier::Hot),
+            accessed_at: self.accessed_at(chunk)?,
+            ..Demand::default()
+        };
+        for key in rows {
+            demand.rows += u32::from(led.contains(key.partition));
+            self.add_row(&key, chunk, &mut demand)?;
+        }
+        Ok(demand)
+    }
+
+    fn add_row(self, key: &RowKey, chunk: &ChunkId, demand: &mut Demand) -> Result<(), ReadError> {
+        let rows = StoredRows {
+            store: self.store,
+            partition: key.partition,
+        };
+        let row = match rows.row(&key.row) {
+            Err(ReadError::Decode(_)) => None,
+            row => row?,
+        };
+        demand.is_manifest |= row.iter().any(|row| manifests_of(row).contains(chunk));
+        let summary = row.as_ref().zip(key.row.sub_key.as_ref());
+        match (
+            &row,
+            summary.and_then(|(row, id)| ObjectSummary::from_row(id, row)),
+        ) {
+            (_, Some(summary)) => {
+                let storage = ObjectReader::new(&rows, &key.row.record).storage(&summary)?;
+                demand.add_version(storage, summary.version.hlc.wall(), self.now);
+            }
+            (Some(Row::Upload(_)), None) => demand.is_part = true,
+            // The row is corrupt, or was removed after the reference was read.
+            _ => demand.tier = Some(Tier::Hot),
+        }
+        Ok(())
+    }
+
+    /// Returns when a client last read the chunk from an `INTELLIGENT_TIERING` object on this node.
+    pub fn accessed_at(self, chunk: &ChunkId) -> Result<WallTime, ReadError> {
+        Ok(read_value(self.store, Family::Chunks, &keys::access(chunk), decode)?.unwrap_or_default())
+    }
+
+    /// Returns whether an active pack makes this node's replica of a chunk unnecessary.
+    pub fn is_covered(self, chunk: &ChunkId) -> Result<bool, ReadError> {
+        match PackCatalog(self.store).locate(chunk)? {
+            Some((pack, _)) if pack.is_active() => {
+                Ok(self.demand(chunk, &PartitionSet::default())?.is_met_by(pack.tier))
+            }
+            _ => Ok(false),
+        }
+    }
+}
+
+/// Returns whether the reference index has the chunks that a manifest lists.
+pub(super) fn is_expanded(store: &dyn Store, manifest: ChunkId) -> Result<bool, ReadError> {
+    let key = reference_key(manifest, Referrer::Manifest(manifest));
+    Ok(store.get(Family::References, &key)?.is_some())
+}
+
+/// Returns the partitions with a row whose manifest has not arrived yet, so that the references to
+/// its chunks are unknown. Also returns the keys of the markers that have become obsolete.
+pub(super) fn unexpanded_partitions(store: &dyn Store) -> Result<(PartitionSet, Vec<Vec<u8>>), ReadError> {
+    let (mut partitions, mut obsolete) = (PartitionSet::default(), Vec::new());
+    scan(store, Family::Chunks, &keys::unexpanded_manifests(), |key, _| {
+        let (manifest, partition): (ChunkId, PartitionId) = keys::decode_unexpanded(key)?;
+        if !is_expanded(store, manifest)? {
+            partitions.insert(partition);
+        } else if obsolete.len() < limits::MISSING_CHUNKS_MAX {
+            obsolete.push(key.to_vec());
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok((partitions, obsolete))
+}
+
+/// Scans one page of access times, and returns the deletions of those before `limit` and the rest
+/// of the range.
+pub fn expired_accesses(
+    store: &dyn Store,
+    range: &KeyRange,
+    limit: WallTime,
+) -> Result<(WriteSet, Option<KeyRange>), ReadError> {
+    let (mut set, mut count, mut rest) = (WriteSet::new(), 0, None);
+    scan(store, Family::Chunks, range, |key, value| {
+        count += 1;
+        if count > limits::CHUNK_PAGE_MAX {
+            rest = Some(KeyRange {
+                from: key.to_vec(),
+                to: range.to.clone(),
+            });
+        } else if decode::<WallTime>(value)? < limit {
+            set.delete(Family::Chunks, key);
+        }
+        Ok(continue_if(rest.is_none()))
+    })?;
+    Ok((set, rest))
+}

@@ -1,0 +1,106 @@
+//! Tests of disk markers, and of the chunk store on several disks.
+
+use std::os::unix::fs::symlink;
+
+use bytes::Bytes;
+use tempfile::TempDir;
+
+use super::*;
+use crate::model::chunk::{Chunk, ChunkId, ChunkScope};
+use crate::ports::chunks::ChunkStore as _;
+use crate::ports::clock::SystemClock;
+use crate::storage::{FileChunks, MemoryStore};
+
+/// Returns the configuration of disks below the data directory. A trailing `-` marks a draining
+/// disk.
+pub(in crate::storage) fn configured(names: &[&str]) -> Vec<DiskConfig> {
+    let disks = names.iter().map(|name| DiskConfig {
+        path: name.trim_end_matches('-').into(),
+        class: if name.starts_with("warm") {
+            Tier::Warm
+        } else {
+            Tier::Hot
+        },
+        is_draining: name.ends_with('-'),
+    });
+    disks.collect()
+}
+
+pub(in crate::storage) fn disks_in(data: &TempDir, names: &[&str]) -> Disks {
+    let disks = Disks::new(data.path(), 0);
+    disks.configure(&configured(names)).unwrap();
+    disks
+}
+
+fn states(disks: &Disks) -> Vec<DiskState> {
+    disks.reports().iter().map(|disk| disk.state).collect()
+}
+
+#[tokio::test]
+async fn empty_mount_point_is_not_used_until_it_is_adopted() {
+    let data = TempDir::new().unwrap();
+    let (disks, path) = (disks_in(&data, &["a", "b"]), data.path().join("a"));
+    fs::remove_file(path.join("atoll-disk")).unwrap();
+    disks.check().await;
+    for disks in [&disks, &disks_in(&data, &["a", "b"])] {
+        assert_eq!(states(disks), [DiskState::Failed, DiskState::Healthy]);
+        assert!((0..20).all(|key| disks.select(Tier::Hot, 1, key).unwrap().path != path));
+    }
+    assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
+    fs::write(path.join("atoll-disk"), "").unwrap();
+    disks.check().await;
+    assert_eq!(states(&disks), [DiskState::Healthy; 2]);
+}
+
+#[test]
+fn unusable_disks_are_rejected() {
+    let (data, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (disks, _other) = (disks_in(&data, &["a"]), disks_in(&other, &["a"]));
+    symlink(data.path().join("a"), data.path().join("alias")).unwrap();
+    for (path, expected) in [
+        (data.path().join("alias"), "list each directory once"),
+        (other.path().join("a"), "belongs to another node"),
+        (other.path().join("absent"), "does not exist"),
+        (data.path().to_owned(), "is the data directory"),
+    ] {
+        let error = disks
+            .configure(&configured(&["a", path.to_str().unwrap()]))
+            .unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+        assert_eq!(states(&disks), [DiskState::Healthy]);
+    }
+}
+
+#[tokio::test]
+async fn replicas_follow_added_drained_and_lost_disks() {
+    let data = TempDir::new().unwrap();
+    let (disks, store) = (disks_in(&data, &[]), Arc::new(MemoryStore::new()));
+    let chunks = FileChunks::open(disks.clone(), store, None, Arc::new(SystemClock::default()));
+    let chunks = chunks.unwrap().with_compression(1);
+    let bytes = Bytes::from("GET /index.html 200\n".repeat(10_000));
+    let put = async || {
+        chunks
+            .put(Chunk::new(ChunkScope::default(), bytes.clone()))
+            .await
+            .unwrap()
+    };
+    let id: ChunkId = put().await;
+    assert!(chunks.usage().disk_bytes < 10_000, "the chunk is compressed");
+
+    for names in [&["a"][..], &["a-", "b"]] {
+        disks.configure(&configured(names)).unwrap();
+        while chunks.follow_disks().await.unwrap().is_moving {}
+        assert_eq!(chunks.get(id).await.unwrap().unwrap(), bytes);
+    }
+    disks.check().await;
+    assert_eq!(states(&disks), [DiskState::Drained, DiskState::Healthy]);
+
+    disks.configure(&configured(&["a", "b"])).unwrap();
+    fs::remove_dir_all(data.path().join("b")).unwrap();
+    disks.check().await;
+    assert!(chunks.follow_disks().await.unwrap().has_lost_chunks);
+    assert_eq!(chunks.has(&[id]).await.unwrap(), [false]);
+    put().await;
+    assert_eq!(chunks.get(id).await.unwrap().unwrap(), bytes);
+    assert!(!data.path().join("b").exists());
+}

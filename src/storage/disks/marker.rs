@@ -1,0 +1,228 @@
+//! Marker files, which tie a disk to one data directory and detect an unmounted volume.
+//!
+//! Each disk has a file `atoll-disk`. The data directory has a registry, `disks.json`, that lists
+//! the disks that have been initialized.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use data_encoding::HEXLOWER;
+use serde::{Deserialize, Serialize};
+
+use super::has_object_data;
+use crate::config::DiskConfig;
+use crate::storage::cipher::random_bytes;
+
+const MARKER_FILE: &str = "atoll-disk";
+const REGISTRY_FILE: &str = "disks.json";
+
+/// Error for a list of disks that a node cannot use.
+#[derive(Debug, thiserror::Error)]
+pub enum DiskError {
+    #[error("cannot use the disk {path}: {reason}")]
+    Unusable { path: PathBuf, reason: String },
+    #[error(
+        "the disks {0} and {1} are the same directory, or one contains the other: list each directory once"
+    )]
+    Overlap(PathBuf, PathBuf),
+    #[error("cannot read or write {0}")]
+    Registry(PathBuf, #[source] io::Error),
+}
+
+/// The expected marker of a disk.
+#[derive(Debug, Clone)]
+pub(super) struct Marker {
+    /// The random ID of the data directory.
+    owner: String,
+    /// The mount point of the disk's volume, if no other data of the node is on that volume.
+    volume: Option<PathBuf>,
+}
+
+impl Marker {
+    /// Returns the reason why `disk` does not have this marker, with advice.
+    pub(super) fn verify(&self, disk: &Path) -> Result<(), String> {
+        let file = disk.join(MARKER_FILE);
+        match fs::read_to_string(&file) {
+            Ok(owner) if owner.trim() == self.owner => Ok(()),
+            Ok(owner) if !owner.trim().is_empty() => Err(
+                "it belongs to another node, or to a former data directory of this node: check the \
+                 path and --data, or delete its contents to reuse it"
+                    .to_owned(),
+            ),
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(format!("cannot read {}: {error}", file.display()))
+            }
+            _ => Err(format!(
+                "its marker file is missing: mount the volume, or run `touch {}` to use the \
+                 directory as an empty replacement",
+                file.display()
+            )),
+        }
+    }
+
+    /// Like [`Self::verify`], but initializes a replacement disk. A disk is a replacement if an
+    /// operator has created an empty marker, or if a volume without data is mounted in its place.
+    pub(super) fn verify_or_adopt(&self, disk: &Path) -> Result<(), String> {
+        let Err(reason) = self.verify(disk) else {
+            return Ok(());
+        };
+        let is_replacement = match fs::metadata(disk.join(MARKER_FILE)) {
+            Ok(marker) => marker.len() == 0,
+            Err(_) => self.volume.is_some() && mount_point(disk) == self.volume && !has_object_data(disk),
+        };
+        if !is_replacement {
+            return Err(reason);
+        }
+        tracing::warn!(disk = %disk.display(), "initializing a replacement disk");
+        self.write(disk)
+    }
+
+    fn write(&self, disk: &Path) -> Result<(), String> {
+        let written = write_atomically(disk, MARKER_FILE, format!("{}\n", self.owner).as_bytes());
+        written.map_err(|error| format!("cannot write its marker file: {error}"))
+    }
+
+    /// Checks that a disk accepts writes.
+    pub(super) fn test_write(disk: &Path) -> io::Result<()> {
+        let mut file = tempfile::tempfile_in(disk)?;
+        file.write_all(&[0; 4096])?;
+        file.sync_data()
+    }
+}
+
+fn write_atomically(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let mut file = tempfile::NamedTempFile::new_in(directory)?;
+    file.write_all(bytes)?;
+    file.as_file().sync_all()?;
+    file.persist(directory.join(name))?;
+    File::open(directory)?.sync_all()
+}
+
+/// Returns the topmost directory above `path` that is on the same device.
+fn mount_point(path: &Path) -> Option<PathBuf> {
+    let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
+    let (path, expected) = (path.canonicalize().ok()?, device(path)?);
+    let ancestors = path
+        .ancestors()
+        .take_while(|ancestor| device(ancestor) == Some(expected));
+    ancestors.last().map(Path::to_owned)
+}
+
+/// The contents of `disks.json`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Registry {
+    id: String,
+    /// The configured disks, each with its [`Marker::volume`].
+    disks: BTreeMap<PathBuf, Option<PathBuf>>,
+    /// The data directory, against which relative paths are resolved.
+    #[serde(skip)]
+    data: PathBuf,
+}
+
+impl Registry {
+    pub(super) fn load(data: &Path) -> Result<Self, DiskError> {
+        let path = data.join(REGISTRY_FILE);
+        let registry = match fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
+            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+        };
+        Ok(Self {
+            data: data.to_owned(),
+            ..registry.map_err(|error| DiskError::Registry(path, error))?
+        })
+    }
+
+    fn store(&self) -> Result<(), DiskError> {
+        let bytes = serde_json::to_vec_pretty(self).map_err(io::Error::from);
+        let written = bytes.and_then(|bytes| write_atomically(&self.data, REGISTRY_FILE, &bytes));
+        written.map_err(|error| DiskError::Registry(self.data.join(REGISTRY_FILE), error))
+    }
+
+    fn marker(&self, disk: &Path) -> (PathBuf, Marker) {
+        let (owner, volume) = (self.id.clone(), self.disks.get(disk).cloned().flatten());
+        (self.data.join(disk), Marker { owner, volume })
+    }
+
+    pub(super) fn markers(&self) -> Vec<(PathBuf, Marker)> {
+        self.disks.keys().map(|disk| self.marker(disk)).collect()
+    }
+
+    /// Initializes the new disks in `configured`, and returns the markers of all of them in order.
+    pub(super) fn update(mut self, configured: &[DiskConfig]) -> Result<Vec<(PathBuf, Marker)>, DiskError> {
+        let is_new = |path: &&PathBuf| !self.disks.contains_key(*path);
+        let new: Vec<_> = configured.iter().map(|disk| &disk.path).filter(is_new).collect();
+        for path in new.iter().filter(|path| path.is_relative()) {
+            // A failure is reported below, as a missing directory.
+            let _ = fs::create_dir_all(self.data.join(path));
+        }
+        self.check_overlaps(configured)?;
+        if self.id.is_empty() && !new.is_empty() {
+            // Stored first, so that a crash cannot leave markers with an unknown owner.
+            self.id = HEXLOWER.encode(&random_bytes::<16>());
+            self.store()?;
+        }
+        let stored = self.clone();
+        for path in new {
+            let volume = self.initialize(path).map_err(|reason| DiskError::Unusable {
+                path: self.data.join(path),
+                reason,
+            })?;
+            self.disks.insert(path.clone(), volume);
+        }
+        self.disks
+            .retain(|path, _| configured.iter().any(|disk| disk.path == *path));
+        if self != stored {
+            self.store()?;
+        }
+        Ok(configured.iter().map(|disk| self.marker(&disk.path)).collect())
+    }
+
+    /// Rejects directories that overlap after symbolic links and bind mounts are resolved.
+    fn check_overlaps(&self, configured: &[DiskConfig]) -> Result<(), DiskError> {
+        let identify = |path: PathBuf| {
+            let metadata = fs::metadata(&path).ok()?;
+            Some((path.canonicalize().ok()?, (metadata.dev(), metadata.ino()), path))
+        };
+        let mut seen = Vec::from_iter(identify(self.data.clone()));
+        let data_count = seen.len();
+        for (real, inode, path) in configured
+            .iter()
+            .filter_map(|disk| identify(self.data.join(&disk.path)))
+        {
+            for (index, (other_real, other_inode, other)) in seen.iter().enumerate() {
+                // A disk may be inside the data directory, or contain it.
+                let is_nested =
+                    index >= data_count && (real.starts_with(other_real) || other_real.starts_with(&real));
+                if inode == *other_inode && index < data_count {
+                    let reason = "it is the data directory: list a subdirectory instead".to_owned();
+                    return Err(DiskError::Unusable { path, reason });
+                } else if inode == *other_inode || is_nested {
+                    return Err(DiskError::Overlap(other.clone(), path));
+                }
+            }
+            seen.push((real, inode, path));
+        }
+        Ok(())
+    }
+
+    /// Writes the marker of a new disk, and returns its [`Marker::volume`].
+    fn initialize(&self, disk: &Path) -> Result<Option<PathBuf>, String> {
+        let (path, marker) = self.marker(disk);
+        if !path.is_dir() {
+            return Err("the directory does not exist: mount the volume, or create the directory".to_owned());
+        }
+        if fs::metadata(path.join(MARKER_FILE)).is_ok_and(|file| file.len() > 0) {
+            marker.verify(&path)?;
+        } else if has_object_data(&path) {
+            return Err("it has object data but no marker file: use an empty directory".to_owned());
+        } else {
+            marker.write(&path)?;
+        }
+        let is_dedicated =
+            |volume: &PathBuf| volume.parent().is_some() && Some(volume) != mount_point(&self.data).as_ref();
+        Ok(mount_point(&path).filter(is_dedicated))
+    }
+}

@@ -1,0 +1,422 @@
+//! The disks that hold a node's object data (decision 0091).
+//!
+//! A node without configured disks uses its data directory. Otherwise the data directory counts as a
+//! draining disk, so any object data in it moves to the configured disks.
+
+mod marker;
+
+#[cfg(test)]
+pub(super) mod disks_test;
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::{Mutex, RwLock};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+pub use self::marker::DiskError;
+use self::marker::{Marker, Registry};
+use crate::config::DiskConfig;
+use crate::model::limits;
+use crate::model::placement::CopyId;
+use crate::model::storage_class::Tier;
+use crate::model::storage_report::{DiskReport, DiskState};
+use crate::model::striping::weighted_score;
+use crate::ports::store::{DiskSpace, StoreError};
+
+/// Subdirectory for the segments of replicated chunks.
+pub(super) const CHUNKS_DIRECTORY: &str = "chunks";
+/// Subdirectories for unencrypted and encrypted shards.
+pub(super) const SHARD_DIRECTORIES: [&str; 2] = ["shards", "shards-encrypted"];
+/// Subdirectory of the data directory, and of every disk, for the copies of placements.
+pub const PLACEMENTS_DIRECTORY: &str = "placements";
+
+/// Time after which a disk that has not completed a check counts as failed.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Converts a file system error into a store error.
+pub(super) fn store_error(path: &Path, error: &io::Error) -> StoreError {
+    let path = path.to_owned();
+    match error.kind() {
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StoreError::DiskFull {
+            free_bytes: 0,
+            reserve_bytes: 0,
+            path,
+        },
+        _ => StoreError::Engine {
+            path,
+            detail: error.to_string(),
+        },
+    }
+}
+
+#[derive(Default)]
+struct Status {
+    class: Tier,
+    is_draining: bool,
+    /// Whether a draining disk had no object data at the last check.
+    is_empty: bool,
+    space: Option<DiskSpace>,
+    /// The reason why the disk cannot be used at all.
+    failure: Option<String>,
+    /// The last write error, until a test write succeeds.
+    write_error: Option<String>,
+}
+
+/// A directory for object data, normally the root of a file system.
+pub(super) struct Disk {
+    pub(super) path: PathBuf,
+    /// `None` for the data directory, whose failures the key-value store reports.
+    marker: Option<Marker>,
+    reserve_bytes: u64,
+    status: Mutex<Status>,
+    /// Held during a check, so that a hung disk blocks only one thread.
+    checking: Mutex<()>,
+}
+
+impl Disk {
+    fn new(path: PathBuf, marker: Option<Marker>, reserve_bytes: u64) -> Arc<Self> {
+        Arc::new(Self {
+            path,
+            marker,
+            reserve_bytes,
+            status: Mutex::default(),
+            checking: Mutex::default(),
+        })
+    }
+
+    pub(super) fn is_readable(&self) -> bool {
+        self.status.lock().failure.is_none()
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.status.lock().is_draining
+    }
+
+    pub(super) fn class(&self) -> Tier {
+        self.status.lock().class
+    }
+
+    /// Returns whether new data may be placed on the disk, regardless of its free space.
+    pub(super) fn is_writable(&self) -> bool {
+        let status = self.status.lock();
+        !status.is_draining && status.failure.is_none() && status.write_error.is_none()
+    }
+
+    /// Checks that a write of `bytes` would leave the disk reserve free.
+    pub(super) fn check_space(&self, bytes: u64) -> Result<(), StoreError> {
+        let space = self.measure().map_err(|error| store_error(&self.path, &error))?;
+        let free_bytes = space.available_bytes.saturating_sub(bytes);
+        if free_bytes >= self.reserve_bytes.max(1) {
+            return Ok(());
+        }
+        Err(StoreError::DiskFull {
+            free_bytes,
+            reserve_bytes: self.reserve_bytes,
+            path: self.path.clone(),
+        })
+    }
+
+    /// Checks the marker. Must be called before a directory or file is created, because the volume
+    /// may have been unmounted since the last check.
+    pub(super) fn check_mounted(&self) -> io::Result<()> {
+        let Some(Err(reason)) = self.marker.as_ref().map(|marker| marker.verify(&self.path)) else {
+            return Ok(());
+        };
+        self.set_failure(Some(reason.clone()));
+        Err(io::Error::other(reason))
+    }
+
+    /// Excludes the disk from further writes until it passes a check, and converts the error.
+    pub(super) fn on_write_error(&self, error: &io::Error) -> StoreError {
+        if self.marker.is_some() {
+            tracing::error!(disk = %self.path.display(), %error, "a write to the disk failed");
+            self.status.lock().write_error = Some(format!("a write failed: {error}"));
+        }
+        store_error(&self.path, error)
+    }
+
+    fn measure(&self) -> io::Result<DiskSpace> {
+        let volume = rustix::fs::statvfs(&self.path)?;
+        let space = DiskSpace {
+            total_bytes: volume.f_blocks.saturating_mul(volume.f_frsize),
+            available_bytes: volume.f_bavail.saturating_mul(volume.f_frsize),
+        };
+        self.status.lock().space = Some(space);
+        Ok(space)
+    }
+
+    fn available_bytes(&self) -> u64 {
+        self.status.lock().space.map_or(0, |space| space.available_bytes)
+    }
+
+    fn set_failure(&self, failure: Option<String>) {
+        let previous = std::mem::replace(&mut self.status.lock().failure, failure.clone());
+        match (previous, failure) {
+            (None, Some(reason)) => tracing::error!(disk = %self.path.display(), reason, "a disk has failed"),
+            (Some(_), None) => tracing::info!(disk = %self.path.display(), "a failed disk is usable again"),
+            _ => {}
+        }
+    }
+
+    /// Updates the status. Blocks on disk I/O.
+    fn check(&self) {
+        let Some(_guard) = self.checking.try_lock() else {
+            return;
+        };
+        if let Some(marker) = &self.marker {
+            self.set_failure(marker.verify_or_adopt(&self.path).err());
+            if self.is_readable()
+                && self.status.lock().write_error.is_some()
+                && Marker::test_write(&self.path).is_ok()
+            {
+                self.status.lock().write_error = None;
+            }
+        }
+        // A disk whose space cannot be measured keeps its last reading.
+        let _ = self.measure();
+        let is_empty = self.is_draining() && !has_object_data(&self.path);
+        self.status.lock().is_empty = is_empty;
+    }
+
+    fn report(&self) -> DiskReport {
+        let status = self.status.lock();
+        let space = status.space.filter(|_| status.failure.is_none());
+        let available_bytes = space.map_or(0, |space| space.available_bytes);
+        DiskReport {
+            path: self.path.display().to_string(),
+            class: status.class,
+            state: match () {
+                () if status.failure.is_some() => DiskState::Failed,
+                () if status.is_draining && status.is_empty => DiskState::Drained,
+                () if status.is_draining => DiskState::Draining,
+                // Shards stop arriving first, which leaves some room for uploads.
+                () if available_bytes < 2 * self.reserve_bytes + limits::SHARD_BYTES_MAX as u64 => {
+                    DiskState::Full
+                }
+                () if status.write_error.is_some() => DiskState::ReadOnly,
+                () => DiskState::Healthy,
+            },
+            total_bytes: space.map_or(0, |space| space.total_bytes),
+            available_bytes,
+            error: status.failure.clone().or_else(|| status.write_error.clone()),
+        }
+    }
+}
+
+/// Returns whether any engine has a segment or a shard below `root`.
+fn has_object_data(root: &Path) -> bool {
+    let entries = |path: &Path| {
+        fs::read_dir(path)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
+    let mut engines = entries(&root.join(PLACEMENTS_DIRECTORY)).chain([root.to_owned()]);
+    engines.any(|engine| {
+        let has_shards = |name| entries(&engine.join(name)).any(|bucket| entries(&bucket).next().is_some());
+        entries(&engine.join(CHUNKS_DIRECTORY)).next().is_some()
+            || SHARD_DIRECTORIES.into_iter().any(has_shards)
+    })
+}
+
+/// The disks of a node, as one engine uses them. Clones share all state.
+#[derive(Clone)]
+pub struct Disks {
+    /// The data directory comes first.
+    disks: Arc<RwLock<Vec<Arc<Disk>>>>,
+    /// The engine's directory, relative to each disk.
+    engine: PathBuf,
+}
+
+impl Disks {
+    /// Returns a set that consists of the data directory.
+    #[must_use]
+    pub fn new(data: &Path, reserve_bytes: u64) -> Self {
+        let disk = Disk::new(data.to_owned(), None, reserve_bytes);
+        disk.check();
+        Self {
+            disks: Arc::new(RwLock::new(vec![disk])),
+            engine: PathBuf::new(),
+        }
+    }
+
+    /// Returns the disks that a stopped node was last configured with.
+    ///
+    /// # Errors
+    /// Fails if the list of disks in the data directory is unreadable.
+    pub fn of_stopped_node(data: &Path) -> Result<Self, DiskError> {
+        let disks = Self::new(data, 0);
+        for (path, marker) in Registry::load(data)?.markers() {
+            let disk = Disk::new(path, Some(marker), 0);
+            // A failure is recorded in the disk's status.
+            let _ = disk.check_mounted();
+            disks.disks.write().push(disk);
+        }
+        Ok(disks)
+    }
+
+    /// Returns the same disks for the engine of a placement.
+    #[must_use]
+    pub fn for_placement(&self, copy: CopyId) -> Self {
+        Self {
+            disks: Arc::clone(&self.disks),
+            engine: Path::new(PLACEMENTS_DIRECTORY).join(copy.to_string()),
+        }
+    }
+
+    /// Replaces the configured disks, and initializes new disks. Blocks on disk I/O. A known disk
+    /// that has failed is not an error.
+    ///
+    /// # Errors
+    /// Fails without changing the set if a new disk is unusable, or a directory is listed twice.
+    pub fn configure(&self, configured: &[DiskConfig]) -> Result<(), DiskError> {
+        let previous = self.all();
+        let data = &previous[0];
+        let markers = Registry::load(&data.path)?.update(configured)?;
+        let mut disks = vec![Arc::clone(data)];
+        for (config, (path, marker)) in configured.iter().zip(markers) {
+            let known = previous[1..].iter().find(|disk| disk.path == path);
+            let disk = known.map_or_else(|| Disk::new(path, Some(marker), data.reserve_bytes), Arc::clone);
+            let mut status = disk.status.lock();
+            (status.class, status.is_draining) = (config.class, config.is_draining);
+            drop(status);
+            disks.push(disk);
+        }
+        data.status.lock().is_draining = !configured.is_empty();
+        disks.iter().for_each(|disk| disk.check());
+        for removed in previous
+            .iter()
+            .filter(|old| !disks.iter().any(|disk| Arc::ptr_eq(disk, old)))
+        {
+            let mut status = removed.status.lock();
+            status.failure = Some("the disk was removed from the configuration".to_owned());
+            if !status.is_empty {
+                tracing::warn!(disk = %removed.path.display(), "a disk was removed before it was drained; its data is rebuilt from other nodes");
+            }
+        }
+        *self.disks.write() = disks;
+        Ok(())
+    }
+
+    /// Checks the marker and the free space of every disk.
+    pub async fn check(&self) {
+        let checks = self.all().into_iter().map(|disk| async move {
+            let checked = Arc::clone(&disk);
+            if timeout(CHECK_TIMEOUT, spawn_blocking(move || checked.check()))
+                .await
+                .is_err()
+            {
+                disk.set_failure(Some("the disk does not respond: check the kernel log".to_owned()));
+            }
+        });
+        join_all(checks).await;
+    }
+
+    /// Returns the status of each disk. Omits the data directory once other disks have replaced it.
+    #[must_use]
+    pub fn reports(&self) -> Vec<DiskReport> {
+        let mut reports: Vec<_> = self.disks.read().iter().map(|disk| disk.report()).collect();
+        if reports[0].state == DiskState::Drained {
+            reports.remove(0);
+        }
+        reports
+    }
+
+    /// Deletes the engine's directory on every configured disk. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if a readable disk still has the directory.
+    pub fn delete_engine(&self) -> io::Result<()> {
+        assert!(
+            self.engine.starts_with(PLACEMENTS_DIRECTORY),
+            "only placements are deleted"
+        );
+        for disk in self.readable().iter().filter(|disk| disk.marker.is_some()) {
+            match fs::remove_dir_all(self.root(disk)) {
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn all(&self) -> Vec<Arc<Disk>> {
+        self.disks.read().clone()
+    }
+
+    pub(super) fn readable(&self) -> Vec<Arc<Disk>> {
+        let mut disks = self.all();
+        disks.retain(|disk| disk.is_readable());
+        disks
+    }
+
+    /// Returns whether the data directory is the only disk.
+    pub(super) fn is_data_directory(&self) -> bool {
+        self.disks.read().len() == 1
+    }
+
+    /// Returns the engine's directory on a disk.
+    pub(super) fn root(&self, disk: &Disk) -> PathBuf {
+        disk.path.join(&self.engine)
+    }
+
+    /// Returns the engine's directory in the data directory.
+    pub(super) fn data_root(&self) -> PathBuf {
+        self.root(&self.disks.read()[0])
+    }
+
+    /// Returns the readable disks in a pseudorandom order that depends on `key` and is weighted by
+    /// free space. Free space changes slowly, so a file is usually on one of the first disks.
+    pub(super) fn ranked(&self, key: u64) -> Vec<Arc<Disk>> {
+        let score = |disk: &Disk| {
+            weighted_score(
+                key,
+                disk.path.as_os_str().as_encoded_bytes(),
+                disk.available_bytes(),
+            )
+        };
+        let mut scored: Vec<_> = self
+            .readable()
+            .into_iter()
+            .map(|disk| (score(&disk), disk))
+            .collect();
+        scored.sort_by(|(a, _), (b, _)| b.total_cmp(a));
+        scored.into_iter().map(|(_, disk)| disk).collect()
+    }
+
+    /// Selects a disk with room for `bytes`. Prefers the disks of `tier`, but uses any other disk
+    /// rather than fail.
+    pub(super) fn select(&self, tier: Tier, bytes: u64, key: u64) -> Result<Arc<Disk>, StoreError> {
+        let (mut disks, mut full) = (self.ranked(key), None);
+        disks.sort_by_key(|disk| disk.class() != tier);
+        for disk in disks.into_iter().filter(|disk| disk.is_writable()) {
+            match disk.check_space(bytes) {
+                Ok(()) => return Ok(disk),
+                Err(error) => full = Some(error),
+            }
+        }
+        Err(full.unwrap_or_else(|| self.no_writable_disk()))
+    }
+
+    /// Returns the writable disk with the most free space, for writes that may use the reserve.
+    pub(super) fn emptiest(&self) -> Result<Arc<Disk>, StoreError> {
+        let writable = self.all().into_iter().filter(|disk| disk.is_writable());
+        let emptiest = writable.max_by_key(|disk| disk.available_bytes());
+        emptiest.ok_or_else(|| self.no_writable_disk())
+    }
+
+    fn no_writable_disk(&self) -> StoreError {
+        StoreError::Engine {
+            path: self.data_root(),
+            detail: "every disk for object data has failed or is draining; see `atoll storage status`"
+                .to_owned(),
+        }
+    }
+}

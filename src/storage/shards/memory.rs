@@ -1,0 +1,211 @@
+//! In-memory shard store and cold store, for simulation and tests. Every completed write survives a
+//! crash.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::model::chunk::ChunkId;
+use crate::model::pack::{ShardId, ShardState};
+use crate::model::storage_class::Tier;
+use crate::model::storage_report::{DiskReport, DiskState};
+use crate::ports::cold::{ColdError, ColdStore};
+use crate::ports::shards::{ShardError, ShardStore};
+use crate::ports::store::StoreError;
+
+/// The shards of one node. A corrupt shard has no data, and a state that shows whether a read has
+/// detected the corruption.
+#[derive(Default)]
+pub struct MemoryShards {
+    shards: Mutex<BTreeMap<ShardId, (Option<Bytes>, ShardState)>>,
+    is_full: AtomicBool,
+    /// Duration of a write.
+    latency: Duration,
+}
+
+impl MemoryShards {
+    #[must_use]
+    pub fn with_latency(latency: Duration) -> Self {
+        Self {
+            latency,
+            ..Self::default()
+        }
+    }
+
+    #[must_use]
+    pub fn ids(&self) -> Vec<ShardId> {
+        self.shards.lock().keys().copied().collect()
+    }
+
+    /// Returns the data of all intact shards.
+    #[must_use]
+    pub fn contents(&self) -> Vec<Bytes> {
+        self.shards
+            .lock()
+            .values()
+            .filter_map(|(bytes, _)| bytes.clone())
+            .collect()
+    }
+
+    /// Simulates the replacement of the disk.
+    pub fn clear(&self) {
+        self.shards.lock().clear();
+    }
+
+    /// Injects corruption into a shard, if it exists.
+    pub fn corrupt(&self, id: ShardId) {
+        self.shards
+            .lock()
+            .entry(id)
+            .and_modify(|(bytes, _)| *bytes = None);
+    }
+
+    pub fn set_full(&self, is_full: bool) {
+        self.is_full.store(is_full, Ordering::Relaxed);
+    }
+}
+
+#[async_trait]
+impl ShardStore for MemoryShards {
+    async fn put(&self, id: ShardId, _: Tier, bytes: Bytes) -> Result<(), ShardError> {
+        tokio::time::sleep(self.latency).await;
+        if self.is_full.load(Ordering::Relaxed) {
+            return Err(ShardError::Store(StoreError::DiskFull {
+                free_bytes: 0,
+                reserve_bytes: 0,
+                path: PathBuf::from("memory"),
+            }));
+        }
+        self.shards.lock().insert(id, (Some(bytes), ShardState::Present));
+        Ok(())
+    }
+
+    async fn read(&self, id: ShardId, range: Range<u32>) -> Result<Bytes, ShardError> {
+        tokio::task::yield_now().await;
+        let mut shards = self.shards.lock();
+        let (bytes, state) = shards.get_mut(&id).ok_or(ShardError::Missing(id))?;
+        let Some(bytes) = bytes.as_ref().filter(|bytes| range.end as usize <= bytes.len()) else {
+            *state = ShardState::Corrupt;
+            let detail = "injected fault".to_owned();
+            return Err(ShardError::Corrupt { id, detail });
+        };
+        Ok(bytes.slice(range.start as usize..range.end as usize))
+    }
+
+    async fn probe(&self, ids: Vec<ShardId>) -> Result<Vec<ShardState>, ShardError> {
+        let shards = self.shards.lock();
+        let state = |id| shards.get(id).map_or(ShardState::Missing, |(_, state)| *state);
+        Ok(ids.iter().map(state).collect())
+    }
+
+    async fn remove(&self, id: ShardId) -> Result<(), ShardError> {
+        self.shards.lock().remove(&id);
+        Ok(())
+    }
+
+    async fn list(&self, bucket: u8) -> Result<Vec<ShardId>, ShardError> {
+        let shards = self.shards.lock();
+        Ok(shards
+            .keys()
+            .filter(|id| id.pack.bucket() == bucket)
+            .copied()
+            .collect())
+    }
+
+    async fn relocate(&self, _: ShardId, _: Tier, _: u32) -> Result<(), ShardError> {
+        Ok(())
+    }
+
+    fn disks(&self) -> Vec<DiskReport> {
+        let is_full = self.is_full.load(Ordering::Relaxed);
+        vec![DiskReport {
+            path: "memory".to_owned(),
+            class: Tier::Hot,
+            state: if is_full {
+                DiskState::Full
+            } else {
+                DiskState::Healthy
+            },
+            total_bytes: 1 << 40,
+            available_bytes: if is_full { 0 } else { 1 << 40 },
+            error: None,
+        }]
+    }
+}
+
+/// The cold store of one region.
+#[derive(Default)]
+pub struct MemoryCold {
+    objects: Mutex<BTreeMap<String, Bytes>>,
+    is_unreachable: AtomicBool,
+}
+
+impl MemoryCold {
+    /// Returns all objects by path, for inspection and fault injection.
+    pub fn objects(&self) -> MutexGuard<'_, BTreeMap<String, Bytes>> {
+        self.objects.lock()
+    }
+
+    pub fn set_unreachable(&self, is_unreachable: bool) {
+        self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
+    }
+
+    fn connect(&self) -> Result<MutexGuard<'_, BTreeMap<String, Bytes>>, ColdError> {
+        match self.is_unreachable.load(Ordering::Relaxed) {
+            true => Err(ColdError::Unavailable("injected fault".to_owned())),
+            false => Ok(self.objects()),
+        }
+    }
+}
+
+#[async_trait]
+impl ColdStore for MemoryCold {
+    async fn put(&self, path: &str, chunks: Vec<(ChunkId, Bytes)>) -> Result<Vec<Range<u32>>, ColdError> {
+        let (mut object, mut ranges) = (Vec::new(), Vec::new());
+        for (_, bytes) in chunks {
+            ranges.push(object.len() as u32..(object.len() + bytes.len()) as u32);
+            object.extend_from_slice(&bytes);
+        }
+        self.connect()?.insert(path.to_owned(), object.into());
+        Ok(ranges)
+    }
+
+    async fn read(&self, path: &str, range: Range<u32>) -> Result<Bytes, ColdError> {
+        let object = self.connect()?.get(path).cloned();
+        let object = object.ok_or_else(|| ColdError::Missing(path.to_owned()))?;
+        let bytes = object.get(range.start as usize..range.end as usize);
+        let bytes = bytes.ok_or_else(|| ColdError::Corrupt(path.to_owned()))?;
+        Ok(object.slice_ref(bytes))
+    }
+
+    async fn exists(&self, path: &str) -> Result<bool, ColdError> {
+        Ok(self.connect()?.contains_key(path))
+    }
+
+    async fn remove(&self, path: &str) -> Result<(), ColdError> {
+        self.connect()?.remove(path);
+        Ok(())
+    }
+
+    fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>> {
+        let prefix = format!("{directory}/");
+        let paths = match self.connect() {
+            Ok(objects) => objects
+                .keys()
+                .filter(|path| path.starts_with(&prefix))
+                .cloned()
+                .map(Ok)
+                .collect(),
+            Err(error) => vec![Err(error)],
+        };
+        stream::iter(paths).boxed()
+    }
+}

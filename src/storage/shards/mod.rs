@@ -1,0 +1,401 @@
+//! Stores each shard as one file, `shards/XX/PACK-INDEX-REVISION`, on one of the node's disks.
+//!
+//! A file is a sequence of blocks, so that a range can be verified without reading the whole shard.
+//! Each block is followed by a CRC-64, or is encrypted. Both cover the shard's ID and the block's
+//! number. There is no index: a lookup tries the disks in the order in which a write would.
+
+#[cfg(any(test, feature = "testing"))]
+mod memory;
+#[cfg(test)]
+mod shards_test;
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use crc_fast::{CrcAlgorithm, Digest};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+#[cfg(any(test, feature = "testing"))]
+pub use self::memory::{MemoryCold, MemoryShards};
+use crate::model::ids::NodeId;
+use crate::model::limits;
+use crate::model::pack::{ShardId, ShardState};
+use crate::model::storage_class::Tier;
+use crate::model::storage_report::DiskReport;
+use crate::ports::shards::{ShardError, ShardStore};
+use crate::ports::store::{Store, StoreError};
+use crate::storage::cipher::Cipher;
+use crate::storage::disks::{Disk, Disks, SHARD_DIRECTORIES, store_error};
+use crate::storage::pack_catalog::PackCatalog;
+use crate::storage::partition::ReadError;
+use crate::wire::chunks::SEALED_OVERHEAD_BYTES;
+
+/// Size of every block but the last. Reading a small chunk transfers at most two blocks too many.
+const BLOCK_BYTES: usize = 32 * 1024;
+const CHECKSUM_BYTES: usize = 8;
+/// Extension of a shard that is being written.
+const INCOMPLETE: &str = "tmp";
+
+/// Returns the CRC-64 of the concatenation of `parts`.
+#[must_use]
+pub fn crc64(parts: &[&[u8]]) -> u64 {
+    let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
+    parts.iter().for_each(|part| digest.update(part));
+    digest.finalize()
+}
+
+/// A disk, and one of its two shard directories.
+struct Location {
+    disk: Arc<Disk>,
+    is_encrypted: bool,
+}
+
+struct Files {
+    disks: Disks,
+    cipher: Option<Arc<Cipher>>,
+    /// Shards with a block that failed verification.
+    corrupt: Mutex<BTreeSet<ShardId>>,
+    /// Size of the shards that were written before encryption was enabled.
+    unencrypted_bytes: AtomicU64,
+    /// Serializes the writes and removals of the shards whose IDs hash to each lock.
+    locks: [Mutex<()>; 64],
+}
+
+impl Files {
+    fn lock(&self, id: ShardId) -> parking_lot::MutexGuard<'_, ()> {
+        self.locks[(id.pack.0 % self.locks.len() as u64) as usize].lock()
+    }
+
+    fn locations(&self, key: u64) -> impl Iterator<Item = Location> {
+        let kinds: &[bool] = if self.cipher.is_some() {
+            &[true, false]
+        } else {
+            &[false]
+        };
+        self.disks.ranked(key).into_iter().flat_map(move |disk| {
+            kinds.iter().map(move |&is_encrypted| Location {
+                disk: Arc::clone(&disk),
+                is_encrypted,
+            })
+        })
+    }
+
+    fn directory(&self, location: &Location, bucket: u8) -> PathBuf {
+        let name = SHARD_DIRECTORIES[usize::from(location.is_encrypted)];
+        self.disks
+            .root(&location.disk)
+            .join(format!("{name}/{bucket:02x}"))
+    }
+
+    fn path(&self, location: &Location, id: ShardId) -> PathBuf {
+        self.directory(location, id.pack.bucket()).join(id.to_string())
+    }
+
+    /// Opens a shard. Searches twice, because a relocation can overtake the search.
+    fn open(&self, id: ShardId) -> Option<(Location, File)> {
+        let mut locations = (0..2).flat_map(|_| self.locations(id.pack.0));
+        locations.find_map(|location| {
+            File::open(self.path(&location, id))
+                .ok()
+                .map(|file| (location, file))
+        })
+    }
+
+    fn cipher_of(&self, location: &Location) -> Option<&Cipher> {
+        self.cipher.as_deref().filter(|_| location.is_encrypted)
+    }
+
+    /// Writes a shard, and then deletes any other copy. The caller must hold the shard's lock.
+    fn write(&self, id: ShardId, tier: Tier, bytes: &[u8]) -> Result<(), StoreError> {
+        let mut stored = Vec::with_capacity(bytes.len() + bytes.len() / 512);
+        for (number, block) in bytes.chunks(BLOCK_BYTES).enumerate() {
+            let context = block_context(id, number);
+            if let Some(cipher) = &self.cipher {
+                cipher.seal(&context, block, &mut stored);
+            } else {
+                stored.extend_from_slice(block);
+                stored.extend_from_slice(&crc64(&[&context, block]).to_le_bytes());
+            }
+        }
+        let location = Location {
+            disk: self.disks.select(tier, stored.len() as u64, id.pack.0)?,
+            is_encrypted: self.cipher.is_some(),
+        };
+        let path = self.path(&location, id);
+        if let Err(error) = location
+            .disk
+            .check_mounted()
+            .and_then(|()| write_file(&location.disk, &path, &stored))
+        {
+            // The sweep removes the file later if this fails too.
+            let _ = fs::remove_file(path.with_extension(INCOMPLETE));
+            return Err(location.disk.on_write_error(&error));
+        }
+        self.remove_except(id, Some(&path))
+    }
+
+    fn remove_except(&self, id: ShardId, kept: Option<&Path>) -> Result<(), StoreError> {
+        for location in self.locations(id.pack.0) {
+            let path = self.path(&location, id);
+            for file in [path.with_extension(INCOMPLETE), path] {
+                let Some(metadata) = fs::metadata(&file).ok().filter(|_| Some(&*file) != kept) else {
+                    continue;
+                };
+                fs::remove_file(&file).map_err(|error| location.disk.on_write_error(&error))?;
+                if !location.is_encrypted {
+                    let reduce = |bytes: u64| Some(bytes.saturating_sub(metadata.len()));
+                    let _ = self
+                        .unencrypted_bytes
+                        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, reduce);
+                }
+            }
+        }
+        self.corrupt.lock().remove(&id);
+        Ok(())
+    }
+
+    fn read(&self, id: ShardId, range: &Range<u32>) -> Result<Bytes, ShardError> {
+        let (location, file) = self.open(id).ok_or(ShardError::Missing(id))?;
+        read_blocks(&file, id, range, self.cipher_of(&location)).map_err(|error| {
+            let mut corrupt = self.corrupt.lock();
+            if corrupt.len() < limits::CORRUPT_CHUNKS_MAX {
+                corrupt.insert(id);
+            }
+            let detail = format!("{}: {error}", self.path(&location, id).display());
+            ShardError::Corrupt { id, detail }
+        })
+    }
+
+    fn relocate(&self, id: ShardId, tier: Tier, len: u32) -> Result<(), ShardError> {
+        let is_better = |disk: Arc<Disk>| disk.class() == tier;
+        let is_misplaced = |location: &Location| {
+            location.disk.is_draining()
+                || location.is_encrypted != self.cipher.is_some()
+                || (location.disk.class() != tier
+                    && self
+                        .disks
+                        .select(tier, len.into(), id.pack.0)
+                        .is_ok_and(is_better))
+        };
+        let _guard = self.lock(id);
+        // A crash during an earlier relocation can leave two copies.
+        let copies: Vec<Location> = self
+            .locations(id.pack.0)
+            .filter(|location| self.path(location, id).exists())
+            .collect();
+        if copies.len() > 1 || copies.iter().any(is_misplaced) {
+            self.write(id, tier, &self.read(id, &(0..len))?)?;
+        }
+        Ok(())
+    }
+
+    fn files(&self, location: &Location, bucket: u8) -> impl Iterator<Item = PathBuf> + use<> {
+        let entries = fs::read_dir(self.directory(location, bucket))
+            .into_iter()
+            .flatten()
+            .flatten();
+        entries.map(|entry| entry.path())
+    }
+
+    fn list(&self, bucket: u8) -> Vec<ShardId> {
+        let files = self
+            .locations(0)
+            .flat_map(|location| self.files(&location, bucket));
+        let ids: BTreeSet<_> = files
+            .filter_map(|file| ShardId::parse(file.file_stem()?.to_str()?))
+            .collect();
+        ids.into_iter().collect()
+    }
+}
+
+fn block_context(id: ShardId, number: usize) -> Vec<u8> {
+    let number = number as u64;
+    [&id.pack.0.to_le_bytes()[..], &[id.index], &number.to_le_bytes()].concat()
+}
+
+/// Creates a file atomically and durably.
+fn write_file(disk: &Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let directory = path.parent().expect("a shard is in a directory");
+    if !directory.is_dir() {
+        fs::create_dir_all(directory)?;
+        let parents = directory.ancestors().skip(1);
+        for parent in parents.take_while(|parent| parent.starts_with(&disk.path)) {
+            File::open(parent)?.sync_all()?;
+        }
+    }
+    let incomplete = path.with_extension(INCOMPLETE);
+    let mut file = File::create(&incomplete)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(incomplete, path)?;
+    File::open(directory)?.sync_all()
+}
+
+/// Reads and verifies the blocks that overlap `range`, and returns the range.
+fn read_blocks(file: &File, id: ShardId, range: &Range<u32>, cipher: Option<&Cipher>) -> io::Result<Bytes> {
+    let invalid = |detail: String| io::Error::new(ErrorKind::InvalidData, detail);
+    let stored_bytes = BLOCK_BYTES + cipher.map_or(CHECKSUM_BYTES, |_| SEALED_OVERHEAD_BYTES);
+    let (first, end) = (
+        range.start as usize / BLOCK_BYTES,
+        (range.end as usize).div_ceil(BLOCK_BYTES),
+    );
+    let (from, to) = ((first * stored_bytes) as u64, (end * stored_bytes) as u64);
+    let mut stored = vec![0; to.min(file.metadata()?.len()).saturating_sub(from) as usize];
+    file.read_exact_at(&mut stored, from)?;
+    let mut plain = Vec::with_capacity(stored.len());
+    for (number, block) in (first..).zip(stored.chunks(stored_bytes)) {
+        let context = block_context(id, number);
+        let is_intact =
+            |(data, sum): &(&[u8], &[u8; CHECKSUM_BYTES])| crc64(&[&context, data]).to_le_bytes() == **sum;
+        let appended = match cipher {
+            Some(cipher) => cipher
+                .open(&context, block.to_vec())
+                .map(|data| plain.extend(data)),
+            None => block
+                .split_last_chunk()
+                .filter(is_intact)
+                .map(|(data, _)| plain.extend_from_slice(data)),
+        };
+        appended.ok_or_else(|| invalid(format!("block {number} fails verification")))?;
+    }
+    let skipped = range.start as usize - first * BLOCK_BYTES;
+    if plain.len() < skipped + range.len() {
+        return Err(invalid("the file is truncated".to_owned()));
+    }
+    Ok(Bytes::from(plain).slice(skipped..skipped + range.len()))
+}
+
+/// File-backed shard store of one engine.
+pub struct FileShards {
+    files: Arc<Files>,
+    permits: Arc<Semaphore>,
+}
+
+impl FileShards {
+    /// Opens the store. With `cipher`, new shards are encrypted. Blocks on disk I/O.
+    #[must_use]
+    pub fn open(disks: Disks, cipher: Option<Arc<Cipher>>) -> Self {
+        let files = Files {
+            disks,
+            cipher,
+            corrupt: Mutex::default(),
+            unencrypted_bytes: AtomicU64::new(0),
+            locks: std::array::from_fn(|_| Mutex::new(())),
+        };
+        for location in files
+            .locations(0)
+            .filter(|location| files.cipher.is_some() && !location.is_encrypted)
+        {
+            let paths = (0..=u8::MAX).flat_map(|bucket| files.files(&location, bucket));
+            let bytes = paths
+                .filter_map(|path| path.metadata().ok())
+                .map(|file| file.len());
+            files.unencrypted_bytes.fetch_add(bytes.sum(), Ordering::Relaxed);
+        }
+        Self {
+            files: Arc::new(files),
+            permits: Arc::new(Semaphore::new(limits::CHUNK_READS_MAX)),
+        }
+    }
+
+    /// Returns the size of the shards that were written before encryption was enabled.
+    #[must_use]
+    pub fn unencrypted_bytes(&self) -> u64 {
+        self.files.unencrypted_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Reads the shards of active packs that the catalog in `store` assigns to the stopped `node`,
+    /// and returns the errors for the first missing or corrupt shards. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if the catalog is unreadable.
+    pub fn verify(&self, store: &dyn Store, node: NodeId) -> Result<Vec<ShardError>, ReadError> {
+        let (mut errors, mut page) = (Vec::new(), PackCatalog(store).page(None)?);
+        while let Some(last) = page.last().filter(|_| errors.len() < limits::CORRUPT_CHUNKS_MAX) {
+            for stripe in page
+                .iter()
+                .filter(|pack| pack.is_active())
+                .flat_map(|pack| &pack.stripe)
+            {
+                let local = stripe.shards.iter().filter(|shard| shard.node == node);
+                errors.extend(
+                    local.filter_map(|shard| self.files.read(shard.id, &(0..stripe.shard_bytes)).err()),
+                );
+            }
+            page = PackCatalog(store).page(Some(last.id))?;
+        }
+        Ok(errors)
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Files) -> Result<T, ShardError> + Send + 'static,
+    ) -> Result<T, ShardError> {
+        let (files, permit) = (
+            Arc::clone(&self.files),
+            Arc::clone(&self.permits).acquire_owned().await,
+        );
+        let running = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            work(&files)
+        });
+        let failed = |error| store_error(&self.files.disks.data_root(), &io::Error::other(error));
+        running.await.map_err(failed)?
+    }
+}
+
+#[async_trait]
+impl ShardStore for FileShards {
+    async fn put(&self, id: ShardId, tier: Tier, bytes: Bytes) -> Result<(), ShardError> {
+        self.run(move |files| {
+            let _guard = files.lock(id);
+            Ok(files.write(id, tier, &bytes)?)
+        })
+        .await
+    }
+
+    async fn read(&self, id: ShardId, range: Range<u32>) -> Result<Bytes, ShardError> {
+        self.run(move |files| files.read(id, &range)).await
+    }
+
+    async fn probe(&self, ids: Vec<ShardId>) -> Result<Vec<ShardState>, ShardError> {
+        self.run(move |files| {
+            let state = |id| match files.open(id) {
+                None => ShardState::Missing,
+                Some(_) if files.corrupt.lock().contains(&id) => ShardState::Corrupt,
+                Some(_) => ShardState::Present,
+            };
+            Ok(ids.into_iter().map(state).collect())
+        })
+        .await
+    }
+
+    async fn remove(&self, id: ShardId) -> Result<(), ShardError> {
+        self.run(move |files| {
+            let _guard = files.lock(id);
+            Ok(files.remove_except(id, None)?)
+        })
+        .await
+    }
+
+    async fn list(&self, bucket: u8) -> Result<Vec<ShardId>, ShardError> {
+        self.run(move |files| Ok(files.list(bucket))).await
+    }
+
+    async fn relocate(&self, id: ShardId, tier: Tier, len: u32) -> Result<(), ShardError> {
+        self.run(move |files| files.relocate(id, tier, len)).await
+    }
+
+    fn disks(&self) -> Vec<DiskReport> {
+        self.files.disks.reports()
+    }
+}

@@ -1,0 +1,87 @@
+//! Tests of both shard stores.
+
+use tempfile::TempDir;
+
+use super::*;
+use crate::model::pack::PackId;
+use crate::storage::disks::disks_test::{configured, disks_in};
+
+const ID: ShardId = ShardId {
+    pack: PackId(7 << 56),
+    index: 1,
+    revision: 2,
+};
+const LEN: u32 = 3 * BLOCK_BYTES as u32 + 64;
+
+fn content() -> Bytes {
+    (0..LEN).map(|index| (index % 251) as u8).collect()
+}
+
+fn cipher() -> Option<Arc<Cipher>> {
+    Some(Arc::new(Cipher::new(&[1; 32])))
+}
+
+fn file(data: &TempDir, directory: &str) -> PathBuf {
+    data.path().join(format!("{directory}/07/{ID}"))
+}
+
+#[tokio::test]
+async fn stores_return_any_range_until_a_shard_is_removed() {
+    let data = TempDir::new().unwrap();
+    let files = |cipher| Box::new(FileShards::open(disks_in(&data, &["a", "b"]), cipher));
+    let stores: [Box<dyn ShardStore>; 3] = [Box::<MemoryShards>::default(), files(None), files(cipher())];
+    for store in stores {
+        store.put(ID, Tier::Hot, content()).await.unwrap();
+        for range in [0..LEN, 5..6, 32_767..32_769, LEN - 1..LEN] {
+            let expected = content().slice(range.start as usize..range.end as usize);
+            assert!(store.read(ID, range).await.unwrap() == expected);
+        }
+        assert_eq!(store.list(7).await.unwrap(), [ID]);
+        assert_eq!(store.probe(vec![ID]).await.unwrap(), [ShardState::Present]);
+        store.remove(ID).await.unwrap();
+        assert_eq!(store.read(ID, 0..1).await, Err(ShardError::Missing(ID)));
+        assert_eq!(store.probe(vec![ID]).await.unwrap(), [ShardState::Missing]);
+    }
+}
+
+#[tokio::test]
+async fn corruption_affects_only_its_block() {
+    for (cipher, directory) in [(None, "shards"), (cipher(), "shards-encrypted")] {
+        let data = TempDir::new().unwrap();
+        let store = FileShards::open(disks_in(&data, &[]), cipher);
+        store.put(ID, Tier::Hot, content()).await.unwrap();
+        let mut stored = fs::read(file(&data, directory)).unwrap();
+        stored[100] ^= 1;
+        stored.pop();
+        fs::write(file(&data, directory), stored).unwrap();
+        for (range, is_intact) in [(0..1, false), (40_000..70_000, true), (LEN - 1..LEN, false)] {
+            assert_eq!(store.read(ID, range).await.is_ok(), is_intact);
+        }
+        assert_eq!(store.probe(vec![ID]).await.unwrap(), [ShardState::Corrupt]);
+    }
+}
+
+#[tokio::test]
+async fn shard_moves_to_the_right_disk_and_gets_encrypted() {
+    let data = TempDir::new().unwrap();
+    let disks = disks_in(&data, &["a"]);
+    FileShards::open(disks.clone(), None)
+        .put(ID, Tier::Warm, content())
+        .await
+        .unwrap();
+    let (store, mut previous) = (FileShards::open(disks.clone(), cipher()), file(&data, "a/shards"));
+    assert!(store.unencrypted_bytes() > 0);
+    for (names, disk) in [
+        (&["a"][..], "a"),
+        (&["a", "warm"], "warm"),
+        (&["a", "warm-"], "a"),
+    ] {
+        disks.configure(&configured(names)).unwrap();
+        store.relocate(ID, Tier::Warm, LEN).await.unwrap();
+        let expected = file(&data, &format!("{disk}/shards-encrypted"));
+        assert!(expected.exists() && !previous.exists(), "{names:?}");
+        previous = expected;
+    }
+    assert!(store.read(ID, 0..LEN).await.unwrap() == content());
+    assert_eq!(store.unencrypted_bytes(), 0);
+}

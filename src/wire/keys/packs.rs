@@ -1,0 +1,48 @@
+//! Keys of the pack catalog.
+
+use crate::model::pack::PackId;
+use crate::wire::keys::row::KeyRange;
+
+/// The chunk index has the same key layout as the index of replicas.
+pub use super::chunks::{chunk, chunks_after, decode_chunk};
+
+const CONTENTS_TAG: u8 = 0x02;
+const PACK_TAG: u8 = 0x03;
+/// Sorts last, so a snapshot installation writes this key last. If it exists, the catalog is
+/// complete.
+pub const TOTALS: [u8; 1] = [0x04];
+
+fn tagged(tag: u8, id: PackId) -> Vec<u8> {
+    [&[tag][..], &id.0.to_be_bytes()].concat()
+}
+
+/// Returns the key of the list of a pack's chunks.
+#[must_use]
+pub fn contents(id: PackId) -> Vec<u8> {
+    tagged(CONTENTS_TAG, id)
+}
+
+/// Returns the key of a pack's record.
+#[must_use]
+pub fn pack(id: PackId) -> Vec<u8> {
+    tagged(PACK_TAG, id)
+}
+
+/// Returns the range of all pack records, or only of those following `after`.
+#[must_use]
+pub fn packs_after(after: Option<PackId>) -> KeyRange {
+    let mut range = KeyRange::from_prefix(vec![PACK_TAG]);
+    if let Some(after) = after {
+        range.from = [pack(after), vec![0]].concat();
+    }
+    range
+}
+
+/// Returns the range of the whole catalog.
+#[must_use]
+pub fn full_range() -> KeyRange {
+    KeyRange {
+        from: vec![0],
+        to: vec![u8::MAX],
+    }
+}

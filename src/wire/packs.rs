@@ -1,0 +1,77 @@
+//! Formats of the pack catalog, and the requests with which a region's nodes maintain packs.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::model::chunk::ChunkId;
+use crate::model::limits;
+use crate::model::pack::{PackChange, Shard, ShardId};
+use crate::model::partition_set::PartitionSet;
+use crate::model::storage_class::{Demand, Tier};
+use crate::wire::codec::{self, DecodeError};
+
+const CATALOG_FORMAT: u8 = 1;
+
+/// Encodes a value of the catalog. The key determines the type.
+#[must_use]
+pub fn encode(value: &impl Serialize) -> Vec<u8> {
+    codec::encode_versioned(CATALOG_FORMAT, value)
+}
+
+/// Decodes the output of [`encode`].
+///
+/// # Errors
+/// [`DecodeError`] if the input is malformed.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    codec::decode_versioned("an entry of the pack catalog", CATALOG_FORMAT, bytes)
+}
+
+/// A request to another node of the same region.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PackRequest {
+    /// Commits a change. Sent to the leader of the system partition.
+    Commit(PackChange),
+    /// Stores a shard durably, and verifies it against its checksum.
+    PutShard(Shard, Tier, Bytes),
+    /// Returns a byte range of a shard.
+    ReadShard(ShardId, Range<u32>),
+    /// Returns the state of each shard.
+    ProbeShards(Vec<ShardId>),
+    /// Deletes a shard that the catalog no longer claims.
+    DeleteShard(ShardId),
+    /// Returns a [`Survey`] of the chunks.
+    Survey {
+        chunks: Vec<ChunkId>,
+        /// Whether the node must first apply everything that the region has committed.
+        is_linearizable: bool,
+    },
+    /// Returns a [`StorageReport`](crate::model::storage_report::StorageReport).
+    Report,
+}
+
+impl PackRequest {
+    /// Returns whether the request is within all limits.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        match self {
+            Self::Commit(change) => change.is_valid(),
+            Self::PutShard(_, _, bytes) => (1..=limits::SHARD_BYTES_MAX).contains(&bytes.len()),
+            Self::ReadShard(_, range) => !range.is_empty() && range.end as usize <= limits::SHARD_BYTES_MAX,
+            Self::ProbeShards(shards) => shards.len() <= limits::CHUNK_PAGE_MAX,
+            Self::Survey { chunks, .. } => chunks.len() <= limits::CHUNK_PAGE_MAX,
+            Self::DeleteShard(_) | Self::Report => true,
+        }
+    }
+}
+
+/// One node's references to a list of chunks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survey {
+    /// The partitions for which the node's reference index is complete.
+    pub complete: PartitionSet,
+    /// One entry per requested chunk.
+    pub demands: Vec<Demand>,
+}

@@ -143,7 +143,11 @@ impl Monitor {
             self.latest.insert(pack.id, pack);
         }
         for id in self.present.difference(&present) {
-            recorder.reached(if self.latest[id].revision == 1 { ABORTED } else { DELETED });
+            recorder.reached(if self.latest[id].revision == 1 {
+                ABORTED
+            } else {
+                DELETED
+            });
         }
         self.present = present;
         Ok(())

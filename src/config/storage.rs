@@ -57,12 +57,13 @@ pub(super) struct RawCold {
 }
 
 impl RegionConfig {
-    /// Returns the zone that limits the placement of shards on a node. If all nodes are in the same
-    /// zone, no layout could survive its loss, so the nodes count as having no zone.
+    /// Returns the zone that limits the placement of shards on a node. If all `members` are in the
+    /// same zone, no layout could survive its loss, so they count as having no zone.
     #[must_use]
-    pub fn stripe_zone(&self, id: NodeId) -> Option<Zone> {
+    pub fn stripe_zone(&self, id: NodeId, members: &[NodeId]) -> Option<Zone> {
         let zone = self.nodes.iter().find(|node| node.id == id)?.zone;
-        zone.filter(|_| self.nodes.iter().any(|node| node.zone != zone))
+        let mut nodes = self.nodes.iter();
+        zone.filter(|_| nodes.any(|node| node.zone != zone && members.contains(&node.id)))
     }
 }
 
@@ -113,7 +114,8 @@ impl Source<'_> {
             return Ok(coding);
         };
         let (width, count) = (scheme.width(), region.nodes.len());
-        let capacity = scheme.capacity(region.nodes.iter().map(|node| region.stripe_zone(node.id)));
+        let members: Vec<NodeId> = region.nodes.iter().map(|node| node.id).collect();
+        let capacity = scheme.capacity(members.iter().map(|node| region.stripe_zone(*node, &members)));
         let reason = if count < width {
             format!(
                 "{scheme} needs {width} nodes, but region {} has {count}",
@@ -168,6 +170,15 @@ mod tests {
             nodes.collect::<String>()
         );
         ClusterConfig::parse("f", &text).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn zones_stop_limiting_stripes_when_only_one_has_members() {
+        let config = parse("aab", "", "").unwrap();
+        let region = config.region(&"us".parse().unwrap()).unwrap();
+        let nodes: Vec<_> = region.nodes.iter().map(|node| node.id).collect();
+        assert!(region.stripe_zone(nodes[0], &nodes).is_some());
+        assert_eq!(region.stripe_zone(nodes[0], &nodes[..2]), None);
     }
 
     #[test]

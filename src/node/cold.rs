@@ -12,6 +12,7 @@ use crate::backup::S3ColdStore;
 use crate::config::ClusterConfig;
 use crate::model::chunk::ChunkId;
 use crate::model::ids::NodeId;
+use crate::model::placement::CopyId;
 use crate::model::storage_class::Tier;
 use crate::node::options::NodeOptions;
 use crate::node::start_error::StartError;
@@ -25,16 +26,16 @@ const CHECKED_FILE: &str = "cold-tier";
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Opens the cold tier, if the region has one. `stores` holds the catalogs of the node's engines,
-/// starting with the global engine.
+/// each with its copy of a placement, or `None` for the global engine.
 ///
 /// The store is contacted only if its settings have changed, so an outage cannot prevent a restart.
 pub(super) async fn open(
     cluster: &ClusterConfig,
     options: &NodeOptions,
-    stores: &[Arc<dyn Store>],
+    stores: &[(Option<CopyId>, Arc<dyn Store>)],
 ) -> Result<Option<ColdTier>, StartError> {
     let Some(config) = &cluster.region(&options.region)?.cold else {
-        for store in stores {
+        for (_, store) in stores {
             if PackCatalog(store.as_ref())
                 .totals()?
                 .is_some_and(|totals| totals.cold_packs > 0)
@@ -53,11 +54,12 @@ pub(super) async fn open(
         .update(&key.unwrap_or_default());
     let (hash, file) = (settings.finalize().to_string(), options.data.join(CHECKED_FILE));
     if tokio::fs::read_to_string(&file).await.ok().as_ref() != Some(&hash) {
-        let checked = timeout(
-            CHECK_TIMEOUT,
-            check(&tier, options.node, sample(&tier, stores[0].as_ref())?),
-        )
-        .await;
+        let mut samples = Vec::new();
+        for (copy, store) in stores {
+            let tier = copy.map_or_else(|| tier.clone(), |copy| tier.for_placement(copy));
+            samples.extend(sample(&tier, store.as_ref())?);
+        }
+        let checked = timeout(CHECK_TIMEOUT, check(&tier, options.node, samples)).await;
         checked
             .map_err(|_| ColdError::Unavailable(format!("{} does not respond", config.target.location)))??;
         // Without the file, the next start repeats the check.
@@ -89,8 +91,8 @@ fn sample(tier: &ColdTier, store: &dyn Store) -> Result<Option<Sample>, ReadErro
 }
 
 /// Tries every operation that the tier needs, and checks that existing data is still readable.
-async fn check(tier: &ColdTier, node: NodeId, existing: Option<Sample>) -> Result<(), ColdError> {
-    if let Some((path, range)) = existing {
+async fn check(tier: &ColdTier, node: NodeId, existing: Vec<Sample>) -> Result<(), ColdError> {
+    for (path, range) in existing {
         tier.store.read(&path, range).await?;
     }
     let (path, bytes) = (format!("check/{node}"), Bytes::from_static(b"check"));

@@ -85,6 +85,20 @@ async fn stripe_survives_lost_shards_and_is_recovered_from_another_region() {
 }
 
 #[tokio::test]
+async fn read_does_not_depend_on_a_holder_with_a_stalled_disk() {
+    let builder = TestCluster::builder().region("us", 3).partitions(1);
+    let cluster = packing(builder, &Arc::default()).start_with_bucket().await;
+    let (nodes, bytes) = (cluster.nodes(), content("a", 3 * CHUNK_BYTES_MAX));
+    put(&nodes[0], "a", "STANDARD", &bytes).await;
+    settle(nodes, &[Tier::Hot]).await;
+    for node in nodes {
+        let _stalled = node.disk.shards.stall.write().await;
+        assert_readable(&nodes[0], "a", &bytes).await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn shared_chunk_stays_in_the_hottest_required_tier() {
     let cold = Arc::<MemoryCold>::default();
     let cluster = packing(TestCluster::builder().region("us", 3).partitions(4), &cold)

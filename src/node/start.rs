@@ -134,7 +134,7 @@ impl Node {
 
         let metrics = Arc::new(NodeMetrics::default());
         let store: Arc<dyn Store> = Arc::<RocksStore>::clone(&opened.store);
-        let cold = cold::open(cluster, &options, &[Arc::clone(&store)]).await?;
+        let cold = cold::open(cluster, &options, &[(None, Arc::clone(&store))]).await?;
         let committer = CommitterThread::start(store, Arc::<NodeMetrics>::clone(&metrics));
         let committer = Arc::new(with_component("the committer", committer)?);
         let audit = Arc::new(with_component(
@@ -222,12 +222,13 @@ impl Node {
     /// Applies the disks and the cold tier of a new configuration. Changes nothing on error.
     async fn reload_storage(&mut self, cluster: &ClusterConfig) -> Result<(), StartError> {
         let resources = &mut self.resources;
-        let mut stores: Vec<Arc<dyn Store>> = vec![Arc::<RocksStore>::clone(&resources.store)];
+        let global: Arc<dyn Store> = Arc::<RocksStore>::clone(&resources.store);
+        let mut stores = vec![(None, global)];
         let engines = self
             .components
             .iter()
             .flat_map(|running| running.assembly.handles().engines.running());
-        stores.extend(engines.map(|engine| Arc::clone(&engine.handles.database.store)));
+        stores.extend(engines.map(|engine| (Some(engine.copy), Arc::clone(&engine.handles.database.store))));
         let cold = cold::open(cluster, &resources.options, &stores).await?;
         let (disks, configured) = (
             resources.disks.clone(),

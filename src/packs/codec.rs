@@ -143,6 +143,9 @@ mod tests {
     #[test]
     fn parity_format_is_stable() {
         let shards = encode(Scheme::new(6, 3), random(6 * 128));
-        assert_eq!(crate::storage::crc64(&[&shards.concat()]), 15_184_946_781_817_996_515);
+        assert_eq!(
+            crate::storage::crc64(&[&shards.concat()]),
+            15_184_946_781_817_996_515
+        );
     }
 }

@@ -2,9 +2,10 @@
 //! and deletes the packs that are no longer needed.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::catalog::consumers::ConsumerCatalog;
@@ -60,6 +61,8 @@ struct Scan {
 /// The progress of one erasure on this node.
 #[derive(Clone)]
 pub(crate) struct ErasureProgress {
+    /// Keeps the owners listed in [`Compactor::erasing`].
+    _owners: Arc<BTreeSet<ChunkOwner>>,
     /// Packs that may contain erased chunks.
     packs: BTreeSet<PackId>,
     /// Whether `packs` was truncated.
@@ -72,6 +75,8 @@ pub(crate) struct ErasureProgress {
 pub(crate) struct Compactor {
     pub(super) writer: Arc<PackWriter>,
     pub(super) consumers: Arc<ConsumerCatalog>,
+    /// The owners of each erasure that is rewriting packs on this node.
+    pub(super) erasing: Arc<Mutex<Vec<Weak<BTreeSet<ChunkOwner>>>>>,
 }
 
 impl Compactor {
@@ -329,6 +334,9 @@ impl Compactor {
 
     async fn find_erased(&self, owners: &BTreeSet<ChunkOwner>) -> Result<ErasureProgress, RegionError> {
         let (region, mut found, mut after) = (&self.writer.region, BTreeSet::new(), None);
+        let listed = Arc::new(owners.clone());
+        self.erasing.lock().retain(|owners| owners.strong_count() > 0);
+        self.erasing.lock().push(Arc::downgrade(&listed));
         *self.writer.generation.lock().await += 1;
         region.catch_up().await?;
         while found.len() < limits::PACK_QUEUE_MAX
@@ -345,6 +353,7 @@ impl Compactor {
             );
         }
         Ok(ErasureProgress {
+            _owners: listed,
             has_more: found.len() >= limits::PACK_QUEUE_MAX,
             packs: found,
             advanced_at: Instant::now(),
@@ -356,6 +365,16 @@ impl Compactor {
         let mut queue = self.writer.new_queue().await;
         for inspection in self.inspect(vec![pack.clone()]).await? {
             self.queue_moves(&inspection, true, &mut queue);
+            // The garbage of other owners keeps its grace period, because a backup may need it.
+            let erasing: Vec<_> = self.erasing.lock().iter().filter_map(Weak::upgrade).collect();
+            for (id, extent, demand) in &inspection.chunks {
+                if !is_live(demand) && !erasing.iter().any(|owners| owners.contains(&id.owner())) {
+                    let (source, len) = (Some(pack.id), extent.len);
+                    let tier = self.writer.effective_tier(pack.tier);
+                    self.writer
+                        .push(&mut queue, tier, Queued { id: *id, source, len });
+                }
+            }
         }
         self.writer.flush(&mut queue).await?;
         match pack.is_active() {
@@ -371,7 +390,8 @@ impl Compactor {
 impl Worker for Compactor {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let (region, started) = (&self.writer.region, Instant::now());
-        let has_worked = region.has_work() && Box::pin(self.scan(activity)).await.map_err(external)?;
+        let has_worked =
+            region.should_scan_catalog() && Box::pin(self.scan(activity)).await.map_err(external)?;
         Ok(next_scan(region.options.pack_interval, started, has_worked))
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 use crate::model::errors::RegionError;
-use crate::model::ids::NodeId;
+use crate::model::ids::{NodeId, Zone};
 use crate::model::pack::{PackId, ShardState, Stripe};
 use crate::model::storage_class::Tier;
 use crate::model::storage_report::{DiskReport, DiskState, StorageReport};
@@ -23,11 +23,10 @@ pub(crate) struct RegionLayout {
     waiting: BTreeSet<NodeId>,
     /// Reachable nodes that are being removed.
     leaving: BTreeSet<NodeId>,
-    /// Whether every disk is less than half full.
-    is_half_empty: bool,
+    all_disks_below_half_full: bool,
 }
 
-fn candidate(region: &PackRegion, node: NodeId, disks: &[DiskReport], tier: Tier) -> Candidate {
+fn candidate(node: NodeId, zone: Option<Zone>, disks: &[DiskReport], tier: Tier) -> Candidate {
     let is_in_service = |disk: &&DiskReport| {
         matches!(
             disk.state,
@@ -41,7 +40,7 @@ fn candidate(region: &PackRegion, node: NodeId, disks: &[DiskReport], tier: Tier
         .map(|disk| disk.total_bytes);
     Candidate {
         node,
-        zone: region.config.stripe_zone(node),
+        zone,
         capacity_bytes: sizes.fold(0, u64::saturating_add),
         has_room: disks().any(|disk| disk.state == DiskState::Healthy),
     }
@@ -70,11 +69,11 @@ impl RegionLayout {
             tiers: [empty.clone(), empty],
             waiting: BTreeSet::new(),
             leaving: BTreeSet::new(),
-            is_half_empty: true,
+            all_disks_below_half_full: true,
         };
         for (node, report) in reports {
             let disks = report.as_ref().map_or(&[][..], |report| &report.disks);
-            layout.is_half_empty &= disks
+            layout.all_disks_below_half_full &= disks
                 .iter()
                 .all(|disk| disk.available_bytes >= disk.total_bytes / 2);
             let is_down = disks.iter().all(|disk| disk.state == DiskState::Failed);
@@ -89,8 +88,9 @@ impl RegionLayout {
                 layout.leaving.insert(*node);
                 continue;
             }
+            let zone = region.config.stripe_zone(*node, &staying);
             for (layout, tier) in layout.tiers.iter_mut().zip(Tier::ALL) {
-                layout.nodes.push(candidate(region, *node, disks, tier));
+                layout.nodes.push(candidate(*node, zone, disks, tier));
             }
         }
         layout
@@ -170,7 +170,8 @@ impl RegionLayout {
             .by_ref()
             .filter(|node| self.health(*node, None) == ShardHealth::Lost);
         let redundancy = usize::from(stripe.scheme.parity).saturating_sub(lost.count());
-        usize::from(best.parity) > redundancy && (self.is_half_empty || !best.is_larger_than(stripe.scheme))
+        usize::from(best.parity) > redundancy
+            && (self.all_disks_below_half_full || !best.is_larger_than(stripe.scheme))
     }
 }
 
@@ -183,8 +184,11 @@ impl PackRegion {
     /// Rejects the removal of a reachable node without which the configured scheme does not fit.
     /// An unreachable node can always be removed, because that is how its disk is replaced.
     pub(crate) fn check_removal(&self, node: NodeId) -> Result<(), RegionError> {
-        let remaining = staying_nodes(self).into_iter().filter(|other| *other != node);
-        let zones = remaining.map(|node| self.config.stripe_zone(node));
+        let mut remaining = staying_nodes(self);
+        remaining.retain(|other| *other != node);
+        let zones = remaining
+            .iter()
+            .map(|node| self.config.stripe_zone(*node, &remaining));
         match self.config.coding {
             Coding::Fixed(scheme)
                 if self.reachable().contains(&node) && scheme.capacity(zones) < scheme.width() =>

@@ -71,7 +71,7 @@ impl Packer {
             }
         }
         if !covered.is_empty() {
-            // A pack that was retired before the rows arrived may be deleted without regard to them.
+            // Refresh the catalog: the pack may have been retired and surveyed before these rows arrived.
             region.catch_up().await?;
             scan.has_worked |= region
                 .chunks

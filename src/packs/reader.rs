@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{select_ok, try_join_all};
 use futures_util::stream::{self, FuturesUnordered};
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
@@ -31,6 +31,10 @@ use crate::wire::packs::{self, PackRequest};
 
 /// Maximum time that a read waits for the latest catalog before it tries other regions.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which a read also reconstructs a range whose holder has not responded.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
+/// Time after which an availability check also probes the other shards of a stripe.
+const PROBE_HEDGE_DELAY: Duration = Duration::from_millis(200);
 /// Number of concurrent requests with which one caller checks for cold objects.
 const COLD_PROBES_MAX: usize = 16;
 /// Typical size of a cached chunk, which determines the size of the cache's tables.
@@ -177,7 +181,8 @@ impl PackReader {
         chunk.filter(|chunk| chunk.id() == id).ok_or_else(mismatch)
     }
 
-    /// Reads a range of a data shard, and reconstructs the range if the shard is unreadable.
+    /// Reads a range of a data shard, and reconstructs the range if the shard is unreadable or its
+    /// holder is slow.
     async fn read_piece(
         &self,
         stripe: &Stripe,
@@ -185,11 +190,24 @@ impl PackReader {
         range: Range<u32>,
     ) -> Result<Bytes, RegionError> {
         let shard = &stripe.shards[index];
-        if self.region.reachable().contains(&shard.node)
-            && let Ok(bytes) = self.region.read_shard(shard, range.clone()).await
-        {
-            return Ok(bytes);
+        let rebuilt = self.rebuild_piece(stripe, index, range.clone()).boxed();
+        if !self.region.reachable().contains(&shard.node) {
+            return rebuilt.await;
         }
+        let mut direct = self.region.read_shard(shard, range).boxed();
+        match timeout(HEDGE_DELAY, &mut direct).await {
+            Ok(Ok(bytes)) => Ok(bytes),
+            Ok(Err(_)) => rebuilt.await,
+            Err(_) => select_ok([direct, rebuilt]).await.map(|(bytes, _)| bytes),
+        }
+    }
+
+    async fn rebuild_piece(
+        &self,
+        stripe: &Stripe,
+        index: usize,
+        range: Range<u32>,
+    ) -> Result<Bytes, RegionError> {
         let _permit = self.reconstructions.acquire().await;
         let alignment = limits::SHARD_ALIGNMENT_BYTES;
         let aligned = range.start / alignment * alignment..range.end.next_multiple_of(alignment);
@@ -291,6 +309,11 @@ impl PackReader {
 
     /// Returns the states of shards. Omits the shards of holders that do not respond.
     pub(super) async fn probe(&self, shards: Vec<Shard>) -> BTreeMap<ShardId, ShardState> {
+        self.probe_each(shards).concat().await
+    }
+
+    /// Yields the states of shards, one holder at a time.
+    fn probe_each(&self, shards: Vec<Shard>) -> impl Stream<Item = BTreeMap<ShardId, ShardState>> + Unpin {
         let (reachable, mut by_node) = (
             self.region.reachable(),
             BTreeMap::<NodeId, BTreeSet<ShardId>>::new(),
@@ -301,9 +324,9 @@ impl PackReader {
         let calls = by_node.into_iter().map(|(node, ids)| async move {
             let request = PackRequest::ProbeShards(ids.iter().copied().collect());
             let states = self.region.call::<Vec<ShardState>>(node, request).await;
-            ids.into_iter().zip(states.unwrap_or_default())
+            ids.into_iter().zip(states.unwrap_or_default()).collect()
         });
-        join_all(calls).await.into_iter().flatten().collect()
+        calls.collect::<FuturesUnordered<_>>()
     }
 
     /// Returns, for up to [`limits::CHUNK_PAGE_MAX`] chunks, whether a pack can supply each.
@@ -333,30 +356,36 @@ impl PackReader {
         }
         let is_present =
             |states: &BTreeMap<_, _>, shard: &Shard| states.get(&shard.id) == Some(&ShardState::Present);
-        let mut states = self
-            .probe(located.iter().flatten().flat_map(pieces).collect())
-            .await;
-        let (mut others, mut cold) = (Vec::new(), BTreeSet::new());
-        for location @ (pack, _) in located.iter().flatten() {
-            if pack.stripe.is_none() {
-                cold.insert(pack.id);
-            } else if !pieces(location).all(|shard| is_present(&states, &shard)) {
-                others.extend_from_slice(pack.shards());
-            }
+        let is_readable = |states: &BTreeMap<_, _>, location @ (pack, _): &(Pack, Extent)| {
+            let present = pack.shards().iter().filter(|shard| is_present(states, shard));
+            pieces(location).all(|shard| is_present(states, &shard))
+                || pack
+                    .stripe
+                    .as_ref()
+                    .is_some_and(|stripe| present.count() >= stripe.scheme.data.into())
+        };
+        let direct = self.probe(located.iter().flatten().flat_map(pieces).collect());
+        let mut states = timeout(PROBE_HEDGE_DELAY, direct).await.unwrap_or_default();
+        let mut uncertain: Vec<_> = located.iter().flatten().collect();
+        uncertain.retain(|location| !is_readable(&states, location));
+        let shards = uncertain.iter().flat_map(|(pack, _)| pack.shards());
+        let mut responses = self.probe_each(shards.copied().collect());
+        while !uncertain.is_empty()
+            && let Some(response) = responses.next().await
+        {
+            states.extend(response);
+            uncertain.retain(|location| !is_readable(&states, location));
         }
-        states.extend(self.probe(others).await);
+        let cold = located.iter().flatten().filter(|(pack, _)| pack.stripe.is_none());
+        let cold: BTreeSet<PackId> = cold.map(|(pack, _)| pack.id).collect();
         let checks = cold
             .into_iter()
             .map(|id| async move { self.is_in_cold_store(id).await.map(|exists| (id, exists)) });
         let checks = stream::iter(checks.collect::<Vec<_>>()).buffered(COLD_PROBES_MAX);
         let cold: BTreeMap<PackId, bool> = checks.try_collect().await?;
-        let is_available = |location @ (pack, _): &(Pack, Extent)| match &pack.stripe {
+        let is_available = |location @ (pack, _): &(Pack, Extent)| match pack.stripe {
             None => cold[&pack.id],
-            Some(stripe) => {
-                let present = stripe.shards.iter().filter(|shard| is_present(&states, shard));
-                present.count() >= stripe.scheme.data.into()
-                    || pieces(location).all(|shard| is_present(&states, &shard))
-            }
+            Some(_) => is_readable(&states, location),
         };
         Ok(located
             .iter()

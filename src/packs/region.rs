@@ -10,7 +10,7 @@ use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::Admissions;
 use crate::config::{ObjectsOptions, RegionConfig, StorageOptions};
@@ -44,6 +44,7 @@ use crate::wire::requests::{PeerRequest, decode_response, encode_response};
 
 /// Timeout for a request to another node, and for catching up with a leader.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
+const SURVEY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Converts a local storage error.
 pub(super) fn unavailable(error: impl std::error::Error + 'static) -> RegionError {
@@ -127,8 +128,8 @@ impl PackRegion {
             == Some(self.identity.node)
     }
 
-    /// Returns whether this node should scan the catalog.
-    pub(super) fn has_work(&self) -> bool {
+    /// Returns whether the region has packs, and this node is a member.
+    pub(super) fn should_scan_catalog(&self) -> bool {
         let is_member = |raft: &RaftHandles| raft.router.region_nodes().contains(&self.identity.node);
         self.chunks.has_packs()
             && self.groups.expelled().is_none()
@@ -306,33 +307,51 @@ impl PackRegion {
             .chunks(limits::CHUNK_PAGE_MAX)
             .zip(demands.chunks_mut(limits::CHUNK_PAGE_MAX))
         {
-            let request = || PackRequest::Survey {
-                chunks: ids.to_vec(),
-                is_linearizable,
-            };
+            self.survey_page(ids, demands, is_linearizable).await?;
+        }
+        Ok(demands)
+    }
+
+    /// Repeats a survey until each partition has been complete on some node. A partition is
+    /// incomplete while a manifest is in transit, which is common during uploads to other regions.
+    async fn survey_page(
+        &self,
+        ids: &[ChunkId],
+        demands: &mut [Demand],
+        is_linearizable: bool,
+    ) -> Result<(), RegionError> {
+        let request = || PackRequest::Survey {
+            chunks: ids.to_vec(),
+            is_linearizable,
+        };
+        let (mut incomplete, started) = (PartitionSet::all(self.identity.partitions), Instant::now());
+        loop {
             let calls = self
                 .reachable()
                 .into_iter()
                 .map(|node| self.call::<Survey>(node, request()));
-            let mut incomplete = PartitionSet::all(self.identity.partitions);
             for survey in try_join_all(calls).await? {
                 if survey.demands.len() != ids.len() {
                     return Err(RegionError::unexpected());
                 }
                 incomplete = incomplete.difference(&survey.complete);
-                demands
-                    .iter_mut()
-                    .zip(survey.demands)
-                    .for_each(|(total, demand)| total.merge(demand));
+                let merged = demands.iter_mut().zip(survey.demands);
+                merged.for_each(|(total, demand)| total.merge(demand));
             }
-            if let Some(partition) = incomplete.iter().next() {
+            let Some(partition) = incomplete.iter().next() else {
+                return Ok(());
+            };
+            if started.elapsed() >= TIMEOUT {
                 return Err(RegionError::unavailable(format!(
                     "no reachable node has all rows and manifests of partition {partition}: if this \
-                     persists, start the region's nodes and run `atoll verify`"
+                     persists, start the region's nodes, and delete or upload again the objects that \
+                     `atoll verify` lists"
                 )));
             }
+            // The next responses count the same rows again.
+            demands.iter_mut().for_each(|demand| demand.rows = 0);
+            sleep(SURVEY_RETRY_DELAY).await;
         }
-        Ok(demands)
     }
 
     async fn survey_locally(&self, ids: Vec<ChunkId>, is_linearizable: bool) -> Result<Survey, RegionError> {

@@ -116,17 +116,17 @@ impl Repairer {
         let Some(pack) = pack.filter(|pack| pack.is_active() || pack.is_lost()) else {
             return Ok(false);
         };
-        let revival = PackChange::Put(pack.with_state(PackState::Active), Vec::new());
+        let reset_to_active = PackChange::Put(pack.with_state(PackState::Active), Vec::new());
         let Some(stripe) = &pack.stripe else {
             return Ok(pack.is_lost()
                 && self.0.is_in_cold_store(id).await?
-                && region.commit(revival).await?);
+                && region.commit(reset_to_active).await?);
         };
         let layout = RegionLayout::load(region).await;
         let diagnosis = diagnose(&pack, stripe, &self.0.probe(stripe.shards.clone()).await, &layout);
         match diagnosis.action {
             None => Ok(false),
-            Some(Action::Revive) => region.commit(revival).await,
+            Some(Action::Revive) => region.commit(reset_to_active).await,
             Some(Action::Retire) => {
                 let is_retired = region.retire(&pack, true).await?.is_some();
                 if is_retired {
@@ -134,7 +134,7 @@ impl Repairer {
                 }
                 Ok(is_retired)
             }
-            Some(Action::Rebuild(plan)) if plan.is_empty() => region.commit(revival).await,
+            Some(Action::Rebuild(plan)) if plan.is_empty() => region.commit(reset_to_active).await,
             Some(Action::Rebuild(plan)) => {
                 let rebuilt = Box::pin(self.rebuild(&pack, stripe, &plan, &diagnosis.health)).await;
                 region.throttle(started).await;
@@ -205,7 +205,7 @@ impl Repairer {
 impl Worker for Repairer {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let (region, started) = (&self.0.region, Instant::now());
-        if !region.has_work() {
+        if !region.should_scan_catalog() {
             return Ok(Next::Scheduled);
         }
         let queue = Box::pin(self.scan()).await.map_err(external)?;

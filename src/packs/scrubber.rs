@@ -26,7 +26,7 @@ pub(super) fn start(region: &Arc<PackRegion>, supervisor: &Supervisor) {
         Spec::new("disks"),
         Schedule::every(DISK_INTERVAL),
         Arc::clone(region),
-        follow_disks,
+        reconcile_disks,
     );
 }
 
@@ -34,7 +34,7 @@ pub(super) fn start(region: &Arc<PackRegion>, supervisor: &Supervisor) {
 async fn scrub(region: Arc<PackRegion>, activity: Activity) -> Result<(), Failure> {
     // A pass can take days, so a node that restarts often must not always start at the same place.
     let first = (region.clock.now().as_millis() / 1000) as u8;
-    for step in (0..=u8::MAX).filter(|_| region.has_work()) {
+    for step in (0..=u8::MAX).filter(|_| region.should_scan_catalog()) {
         for (id, pack) in list_shards(&region, first.wrapping_add(step))
             .await
             .map_err(external)?
@@ -60,9 +60,9 @@ async fn scrub(region: Arc<PackRegion>, activity: Activity) -> Result<(), Failur
 
 /// Refetches the replicas of lost disks and drains disks. Fails while a disk has failed, which
 /// degrades the node's health.
-async fn follow_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Failure> {
+async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Failure> {
     loop {
-        let changes = region.chunks.stored().follow_disks().await.map_err(external)?;
+        let changes = region.chunks.stored().reconcile_disks().await.map_err(external)?;
         if changes.has_lost_chunks {
             region.chunks.new_references.request_rescan();
         }

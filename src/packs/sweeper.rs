@@ -158,7 +158,8 @@ impl Worker for ShardSweeper {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         let (region, started) = (&self.0, Instant::now());
         expire_accesses(region).await.map_err(external)?;
-        let has_worked = region.has_work() && Box::pin(sweep_shards(region)).await.map_err(external)?;
+        let has_worked =
+            region.should_scan_catalog() && Box::pin(sweep_shards(region)).await.map_err(external)?;
         Ok(next_scan(region.options.pack_interval, started, has_worked))
     }
 }
@@ -197,7 +198,7 @@ impl Worker for ColdSweeper {
         let (region, started) = (&self.0.region, Instant::now());
         // Other nodes list the store only to clear an error that they have recorded.
         let has_failed = region.stats.tally.lock().cold_error.is_some();
-        if region.has_work() && (has_failed || region.groups.leads_group(SYSTEM_PARTITION)) {
+        if region.should_scan_catalog() && (has_failed || region.groups.leads_group(SYSTEM_PARTITION)) {
             Box::pin(self.compare()).await.map_err(external)?;
         }
         Ok(next_scan(

@@ -55,7 +55,7 @@ pub struct ChunkInfo {
     pub age: Duration,
 }
 
-/// The result of [`ChunkStore::follow_disks`].
+/// The result of [`ChunkStore::reconcile_disks`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskChanges {
     /// Whether chunks have become unreadable since the last call.
@@ -108,7 +108,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns [`ChunkError::Store`] if a read or write fails.
-    async fn follow_disks(&self) -> Result<DiskChanges, ChunkError> {
+    async fn reconcile_disks(&self) -> Result<DiskChanges, ChunkError> {
         Ok(DiskChanges::default())
     }
 

@@ -106,7 +106,7 @@ impl Reconciler {
     }
 
     /// Returns whether a reachable node in `members` still has shards that must move elsewhere.
-    fn hold_shards(&self, members: &BTreeSet<MemberId>) -> bool {
+    fn any_member_has_shards(&self, members: &BTreeSet<MemberId>) -> bool {
         let totals = PackCatalog(self.database.store.as_ref()).totals();
         let has_shards = |node| {
             totals.as_ref().map_or(true, |totals| {
@@ -136,7 +136,7 @@ impl Reconciler {
                 MembershipStep::Remove(members) => {
                     // Remove a node from the region group only after it has left all other groups.
                     if group == REGION_GROUP
-                        && (self.hold_shards(members) || !self.directory.have_left(members).await)
+                        && (self.any_member_has_shards(members) || !self.directory.have_left(members).await)
                     {
                         return Ok(());
                     }

@@ -114,11 +114,11 @@ async fn erased_values_are_in_no_file(nodes: usize) {
 
     // The search finds the secret before the erasure completes, and the erasure survives the crash.
     for hits in kill_and_search(&cluster, SECRET) {
-        let has = |extension: &str, is_encoded| {
-            let mut hits = hits.iter().filter(|hit| hit.is_encoded == is_encoded);
+        let has = |extension: &str| {
+            let mut hits = hits.iter().filter(|hit| hit.is_encoded);
             hits.any(|hit| hit.path.extension().is_some_and(|name| name == extension))
         };
-        assert!(has("sst", true) && has("segment", false), "{hits:?}");
+        assert!(has("sst") && has("segment"), "{hits:?}");
     }
     join_all(cluster.nodes().iter().map(|node| node.start())).await;
     wait_until("the link is resumed", async || {

@@ -1,6 +1,7 @@
 """Tests encryption at rest with root keys from files and from Vault."""
 
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -124,7 +125,7 @@ def check_tampering(sandbox):
     cluster = sandbox.cluster("alone", KEY_FILES, prepare=new_keys, partitions=4)
     node = cluster.nodes[0]
     cluster.create_bucket("photos")
-    node.s3.put_object(Bucket="photos", Key="a", Body=bytes(500_000))
+    node.s3.put_object(Bucket="photos", Key="a", Body=os.urandom(500_000))
     flip_byte(max((node.data / "chunks").iterdir()))
     check_s3_error("ServiceUnavailable", node.s3_once.get_object, Bucket="photos", Key="a")
     node.process.send_signal(signal.SIGTERM)

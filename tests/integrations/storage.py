@@ -25,7 +25,7 @@ BUCKET = "photos"
 STORAGE = "\n[storage]\npack_after_ms = 2000\npack_interval_ms = 1000\nrepair_after_ms = 20000\ndisk_reserve_bytes = 1048576\n"
 # A lifecycle day of two seconds also allows a short grace period for garbage.
 OBJECTS = "lifecycle_day_ms = 2000, lifecycle_interval_ms = 1000, garbage_grace_ms = {}"
-SETTLE_SECONDS = 600
+SETTLE_SECONDS = 300
 
 
 class Objects(dict):

@@ -1,7 +1,7 @@
 //! Stores each copy of a placement in `<data>/placements/<name>-<epoch>/`, which has the layout of
 //! a data directory. Like the node's own store, a copy stays open during a configuration reload.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -171,22 +171,22 @@ impl PlacementStorage for DiskStorage {
     }
 
     async fn list(&self) -> io::Result<Vec<CopyId>> {
-        let mut copies = Vec::new();
-        let mut entries = match tokio::fs::read_dir(&self.options.data).await {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(copies),
-            entries => entries?,
-        };
-        while let Some(entry) = entries.next_entry().await? {
-            copies.extend(entry.file_name().to_str().and_then(CopyId::parse));
+        let mut copies = BTreeSet::new();
+        for directory in self.disks.placement_directories() {
+            let mut entries = match tokio::fs::read_dir(directory).await {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                entries => entries?,
+            };
+            while let Some(entry) = entries.next_entry().await? {
+                copies.extend(entry.file_name().to_str().and_then(CopyId::parse));
+            }
         }
-        Ok(copies)
+        Ok(copies.into_iter().collect())
     }
 
     async fn delete(&self, copy: CopyId) -> io::Result<()> {
         self.close(copy).await;
-        // The data directory goes last, because `list` must find a partially deleted copy.
         let disks = self.disks.for_placement(copy);
-        tokio::task::spawn_blocking(move || disks.delete_engine()).await??;
-        tokio::fs::remove_dir_all(self.directory(copy)).await
+        tokio::task::spawn_blocking(move || disks.delete_engine()).await?
     }
 }

@@ -40,6 +40,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// The components of a running placement engine.
 pub(crate) struct Engine {
     pub(crate) id: PlacementId,
+    pub(crate) copy: CopyId,
     pub(crate) handles: Arc<Handles>,
     pub(crate) coordinator: Arc<Coordinator>,
 }
@@ -179,6 +180,7 @@ impl EngineSlot {
         };
         let engine = Arc::new(Engine {
             id: self.id,
+            copy: self.copy,
             handles: Arc::clone(assembly.handles()),
             coordinator: Arc::clone(assembly.coordinator()),
         });

@@ -424,7 +424,7 @@ impl ChunkStore for FileChunks {
         .await
     }
 
-    async fn follow_disks(&self) -> Result<DiskChanges, ChunkError> {
+    async fn reconcile_disks(&self) -> Result<DiskChanges, ChunkError> {
         let has_lost_chunks = self.run(Writer::rescan).await?;
         let draining = self.reader.index.draining_segments();
         // A loss is reported first, because moving chunks may fail.

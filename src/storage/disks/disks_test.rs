@@ -89,7 +89,7 @@ async fn replicas_follow_added_drained_and_lost_disks() {
 
     for names in [&["a"][..], &["a-", "b"]] {
         disks.configure(&configured(names)).unwrap();
-        while chunks.follow_disks().await.unwrap().is_moving {}
+        while chunks.reconcile_disks().await.unwrap().is_moving {}
         assert_eq!(chunks.get(id).await.unwrap().unwrap(), bytes);
     }
     disks.check().await;
@@ -98,7 +98,7 @@ async fn replicas_follow_added_drained_and_lost_disks() {
     disks.configure(&configured(&["a", "b"])).unwrap();
     fs::remove_dir_all(data.path().join("b")).unwrap();
     disks.check().await;
-    assert!(chunks.follow_disks().await.unwrap().has_lost_chunks);
+    assert!(chunks.reconcile_disks().await.unwrap().has_lost_chunks);
     assert_eq!(chunks.has(&[id]).await.unwrap(), [false]);
     put().await;
     assert_eq!(chunks.get(id).await.unwrap().unwrap(), bytes);

@@ -37,7 +37,10 @@ pub(super) const SHARD_DIRECTORIES: [&str; 2] = ["shards", "shards-encrypted"];
 pub const PLACEMENTS_DIRECTORY: &str = "placements";
 
 /// Time after which a disk that has not completed a check counts as failed.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of checks per test write. The other steps of a check may not reach the device, so they
+/// cannot detect a hung or read-only disk.
+const CHECKS_PER_WRITE: u64 = 8;
 
 /// Converts a file system error into a store error.
 pub(super) fn store_error(path: &Path, error: &io::Error) -> StoreError {
@@ -75,8 +78,8 @@ pub(super) struct Disk {
     marker: Option<Marker>,
     reserve_bytes: u64,
     status: Mutex<Status>,
-    /// Held during a check, so that a hung disk blocks only one thread.
-    checking: Mutex<()>,
+    /// Number of checks so far. Locked during a check, so that a hung disk blocks only one thread.
+    checks: Mutex<u64>,
 }
 
 impl Disk {
@@ -86,7 +89,7 @@ impl Disk {
             marker,
             reserve_bytes,
             status: Mutex::default(),
-            checking: Mutex::default(),
+            checks: Mutex::default(),
         })
     }
 
@@ -166,16 +169,19 @@ impl Disk {
 
     /// Updates the status. Blocks on disk I/O.
     fn check(&self) {
-        let Some(_guard) = self.checking.try_lock() else {
+        let Some(mut checks) = self.checks.try_lock() else {
             return;
         };
+        *checks += 1;
         if let Some(marker) = &self.marker {
             self.set_failure(marker.verify_or_adopt(&self.path).err());
-            if self.is_readable()
-                && self.status.lock().write_error.is_some()
-                && Marker::test_write(&self.path).is_ok()
-            {
-                self.status.lock().write_error = None;
+            let has_failed = self.status.lock().write_error.is_some();
+            if self.is_readable() && (has_failed || checks.is_multiple_of(CHECKS_PER_WRITE)) {
+                match Marker::test_write(&self.path) {
+                    Ok(()) => self.status.lock().write_error = None,
+                    Err(error) if has_failed || error.kind() == ErrorKind::StorageFull => {}
+                    Err(error) => drop(self.on_write_error(&error)),
+                }
             }
         }
         // A disk whose space cannot be measured keeps its last reading.
@@ -329,7 +335,14 @@ impl Disks {
         reports
     }
 
-    /// Deletes the engine's directory on every configured disk. Blocks on disk I/O.
+    /// Returns the directories in which the readable disks store the copies of placements.
+    #[must_use]
+    pub fn placement_directories(&self) -> Vec<PathBuf> {
+        let disks = self.readable().into_iter();
+        disks.map(|disk| disk.path.join(PLACEMENTS_DIRECTORY)).collect()
+    }
+
+    /// Deletes the engine's directory on every readable disk. Blocks on disk I/O.
     ///
     /// # Errors
     /// Fails if a readable disk still has the directory.
@@ -338,8 +351,8 @@ impl Disks {
             self.engine.starts_with(PLACEMENTS_DIRECTORY),
             "only placements are deleted"
         );
-        for disk in self.readable().iter().filter(|disk| disk.marker.is_some()) {
-            match fs::remove_dir_all(self.root(disk)) {
+        for disk in self.readable() {
+            match fs::remove_dir_all(self.root(&disk)) {
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
                 _ => {}
             }

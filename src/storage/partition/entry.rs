@@ -32,7 +32,7 @@ use crate::storage::pack_catalog::PackCatalog;
 use crate::storage::partition::metadata::put_state;
 use crate::storage::partition::outcomes::Outcomes;
 use crate::storage::partition::purge_index::PurgeBatch;
-use crate::storage::partition::references::restored_chunks;
+use crate::storage::partition::references::chunks_with_changed_class;
 use crate::storage::partition::row_writer::{Repairs, RowWriter};
 use crate::storage::partition::rows::{ReadError, StoredRows};
 use crate::storage::partition::search_index::SearchIndex;
@@ -567,7 +567,8 @@ impl<'a> EntryBuilder<'a> {
         let overlay = workspace.into_overlay();
         let indexes = &self.state.search_indexes;
         SearchIndex(self.rows).update(&mut self.index_writes, indexes, &overlay, &self.repairs.rows)?;
-        self.unpacked.extend(restored_chunks(self.rows, &overlay)?);
+        self.unpacked
+            .extend(chunks_with_changed_class(self.rows, &overlay)?);
         let resolved = overlay.conflict_outcomes();
         let mut rows = RowWriter::new(partition, &mut self.writes, &mut self.state.tombstones);
         let (system_records, chunks) = rows.put_rows(&overlay.rows, &self.repairs, digest, hasher);

@@ -48,7 +48,10 @@ pub(super) fn update_references(
 }
 
 /// Returns the chunks of the versions whose storage class or restore an entry changes.
-pub(super) fn restored_chunks(rows: &StoredRows<'_>, overlay: &Overlay) -> Result<Vec<ChunkId>, ReadError> {
+pub(super) fn chunks_with_changed_class(
+    rows: &StoredRows<'_>,
+    overlay: &Overlay,
+) -> Result<Vec<ChunkId>, ReadError> {
     let mut chunks = Vec::new();
     for (id, _) in overlay.rows.iter().filter(|(_, row)| row.after.is_some()) {
         let is_object = id.record.record_type == RecordType::Object;

@@ -27,6 +27,8 @@ use crate::ports::store::StoreError;
 pub struct MemoryShards {
     shards: Mutex<BTreeMap<ShardId, (Option<Bytes>, ShardState)>>,
     is_full: AtomicBool,
+    /// Reads and probes block while a test holds the write lock.
+    pub stall: tokio::sync::RwLock<()>,
     /// Duration of a write.
     latency: Duration,
 }
@@ -90,6 +92,7 @@ impl ShardStore for MemoryShards {
 
     async fn read(&self, id: ShardId, range: Range<u32>) -> Result<Bytes, ShardError> {
         tokio::task::yield_now().await;
+        drop(self.stall.read().await);
         let mut shards = self.shards.lock();
         let (bytes, state) = shards.get_mut(&id).ok_or(ShardError::Missing(id))?;
         let Some(bytes) = bytes.as_ref().filter(|bytes| range.end as usize <= bytes.len()) else {
@@ -101,6 +104,7 @@ impl ShardStore for MemoryShards {
     }
 
     async fn probe(&self, ids: Vec<ShardId>) -> Result<Vec<ShardState>, ShardError> {
+        drop(self.stall.read().await);
         let shards = self.shards.lock();
         let state = |id| shards.get(id).map_or(ShardState::Missing, |(_, state)| *state);
         Ok(ids.iter().map(state).collect())

@@ -23,6 +23,8 @@ use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 #[cfg(any(test, feature = "testing"))]
 pub use self::memory::{MemoryCold, MemoryShards};
@@ -34,7 +36,7 @@ use crate::model::storage_report::DiskReport;
 use crate::ports::shards::{ShardError, ShardStore};
 use crate::ports::store::{Store, StoreError};
 use crate::storage::cipher::Cipher;
-use crate::storage::disks::{Disk, Disks, SHARD_DIRECTORIES, store_error};
+use crate::storage::disks::{CHECK_TIMEOUT, Disk, Disks, SHARD_DIRECTORIES, store_error};
 use crate::storage::pack_catalog::PackCatalog;
 use crate::storage::partition::ReadError;
 use crate::wire::chunks::SEALED_OVERHEAD_BYTES;
@@ -100,7 +102,8 @@ impl Files {
         self.directory(location, id.pack.bucket()).join(id.to_string())
     }
 
-    /// Opens a shard. Searches twice, because a relocation can overtake the search.
+    /// Opens a shard. Searches twice, because a concurrent move can put the shard on a disk that was
+    /// already searched.
     fn open(&self, id: ShardId) -> Option<(Location, File)> {
         let mut locations = (0..2).flat_map(|_| self.locations(id.pack.0));
         locations.find_map(|location| {
@@ -344,12 +347,16 @@ impl FileShards {
             Arc::clone(&self.files),
             Arc::clone(&self.permits).acquire_owned().await,
         );
-        let running = tokio::task::spawn_blocking(move || {
+        // The task outlives a canceled caller, so the permit still limits the number of threads. It
+        // releases the permit of a hung thread, because later calls skip the failed disk.
+        let running = tokio::spawn(async move {
             let _permit = permit;
-            work(&files)
+            timeout(2 * CHECK_TIMEOUT, spawn_blocking(move || work(&files))).await
         });
-        let failed = |error| store_error(&self.files.disks.data_root(), &io::Error::other(error));
-        running.await.map_err(failed)?
+        let finished = async { Ok(running.await???) };
+        finished
+            .await
+            .map_err(|error: io::Error| store_error(&self.files.disks.data_root(), &error))?
     }
 }
 

@@ -18,8 +18,8 @@ pub(crate) struct Hit {
     pub(crate) is_encoded: bool,
 }
 
-/// Returns the files under `dir` that contain `text` verbatim, in hexadecimal or in any key or
-/// value of an SST file. No process may be writing to the directory.
+/// Returns the files under `dir` that contain `text` verbatim, in hexadecimal, in a zstd frame or in
+/// any key or value of an SST file. No process may be writing to the directory.
 pub(crate) fn search(dir: &Path, text: &str) -> Vec<Hit> {
     let hex = data_encoding::HEXUPPER.encode(text.as_bytes());
     let contains =
@@ -35,12 +35,24 @@ pub(crate) fn search(dir: &Path, text: &str) -> Vec<Hit> {
         let is_verbatim = contains(&bytes, text);
         let is_table = path.extension().is_some_and(|extension| extension == "sst");
         let is_in_table = || decode_table(&bytes).iter().any(|field| contains(field, text));
-        if is_verbatim || contains(&bytes, &hex) || (is_table && is_in_table()) {
+        let is_in_frame = || zstd_frames(&bytes).any(|frame| contains(&frame, text));
+        if is_verbatim || contains(&bytes, &hex) || (is_table && is_in_table()) || is_in_frame() {
             let is_encoded = !is_verbatim;
             hits.push(Hit { path, is_encoded });
         }
     }
     hits
+}
+
+/// Decompresses every zstd frame in a file, such as a compressed chunk.
+fn zstd_frames(file: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    let starts = file.windows(4).enumerate();
+    starts
+        .filter(|(_, magic)| *magic == b"\x28\xb5\x2f\xfd")
+        .filter_map(|(start, _)| {
+            let len = zstd::zstd_safe::find_frame_compressed_size(&file[start..]).ok()?;
+            zstd::decode_all(&file[start..start + len]).ok()
+        })
 }
 
 /// Returns every key and value in the data and index blocks of an SST file.

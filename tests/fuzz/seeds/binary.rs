@@ -259,7 +259,7 @@ pub(super) fn stored() -> Vec<Seed> {
         [access_key_record(false), access_key_record(true)],
     ));
     let identity = Identity {
-        format_version: 9,
+        format_version: 10,
         cluster: "demo".parse().unwrap(),
         region: "us-east".parse().unwrap(),
         node: "us-east-1".parse().unwrap(),

@@ -281,6 +281,7 @@ impl Compactor {
                 );
             }
         }
+        activity.set_progress(256, Some(256));
         {
             let mut tally = region.stats.tally.lock();
             (tally.tiers, tally.moving_bytes, tally.health.lost) = (scan.tiers, scan.moving_bytes, scan.lost);

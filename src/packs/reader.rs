@@ -14,6 +14,7 @@ use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use std::pin::pin;
 use crate::model::chunk::{Chunk, ChunkId};
 use crate::model::errors::RegionError;
 use crate::model::ids::NodeId;
@@ -290,8 +291,16 @@ impl PackReader {
         limit: Duration,
         request: impl Future<Output = Result<T, ColdError>>,
     ) -> Result<T, ColdError> {
-        let timed_out = || ColdError::Unavailable(format!("no response within {} s", limit.as_secs()));
-        let result = timeout(limit, request).await.unwrap_or_else(|_| Err(timed_out()));
+        let timed_out = |limit: Duration| ColdError::Unavailable(format!("no response within {} s", limit.as_secs()));
+        let (mut request, slow) = (pin!(request), limit / 4);
+        let result = if let Ok(result) = timeout(slow, &mut request).await {
+            result
+        } else {
+            // Recorded early, because a client's read cancels the request before the limit.
+            self.region.stats.tally.lock().cold_error = Some(timed_out(slow).to_string());
+            let rest = timeout(limit.saturating_sub(slow), request).await;
+            rest.unwrap_or_else(|_| Err(timed_out(limit)))
+        };
         let error = result
             .as_ref()
             .err()

@@ -137,7 +137,8 @@ impl Resources {
         options.set_stats_persist_period_sec(0);
         // Reading every file's statistics would make the open time proportional to the file count.
         options.set_skip_stats_update_on_db_open(true);
-        options
+        // Preallocation takes 40 MiB per store, and does not make a sync any faster.
+        with_option_string(&mut options, "allow_fallocate=false".to_owned())
     }
 
     /// Returns descriptors for all known families and for any unknown families in `existing`. A

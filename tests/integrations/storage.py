@@ -10,6 +10,7 @@ import signal
 import subprocess
 import threading
 import time
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 
@@ -20,6 +21,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 from cluster import REGIONS, Skipped, client, command, until
 from encryption import KEY_FILES, check_does_not_start, new_keys, restart
 from harness import MIB, case, check, cli, note
+from sse import sign_in
 
 BUCKET = "photos"
 STORAGE = "\n[storage]\npack_after_ms = 2000\npack_interval_ms = 1000\nrepair_after_ms = 20000\ndisk_reserve_bytes = 1048576\n"
@@ -91,6 +93,11 @@ def wait_for(node, description, condition):
     return until(description, holds, SETTLE_SECONDS)
 
 
+def replica_bytes(node):
+    with urllib.request.urlopen(node.url + "/metrics", timeout=30) as response:
+        return sum(int(line.split()[-1]) for line in response if line.startswith(b"atoll_chunks_bytes{"))
+
+
 def du(*paths):
     """Returns the allocated bytes. Files may disappear during the scan."""
     output = subprocess.run(["du", "--total", "--summarize", "--block-size=1", *paths], capture_output=True, text=True).stdout
@@ -115,7 +122,7 @@ def wait_for_stripes(nodes, scheme):
 
 def destroy(node, keep_marker=True):
     """Deletes the object data of a running node."""
-    for disk in node.data.glob("disk*"):
+    for disk in node.data.glob("disk[0-9]"):
         for entry in disk.iterdir():
             if entry.is_dir():
                 shutil.rmtree(entry)
@@ -157,7 +164,7 @@ def erasure_coding(sandbox):
             objects.put(random.choice(nodes), f"{size}-{number}", size)
     note("waiting for the data to settle")
     wait_for_stripes(nodes, "6+3")
-    disks = [disk for node in nodes for disk in node.data.glob("disk*")]
+    disks = [disk for node in nodes for disk in node.data.glob("disk[0-9]")]
     until("the replicas are released", lambda: du(*disks) <= 1.52 * objects.size() + 20 * MIB, SETTLE_SECONDS)
     ratio = du(*(node.data for node in nodes)) / objects.size()
     check(ratio <= 1.6, f"the data directories take {ratio:.3f} times the size of the objects")
@@ -189,7 +196,7 @@ def erasure_coding(sandbox):
         destroy(node)
     wait_for(nodes[0], "packs are reported as lost", lambda status: status["lost_packs"])
     report = cli(nodes[0], "verify", fails=True)
-    failed = [key for key in objects if f"{BUCKET}/{key} " in report or f"{BUCKET}/{key}\n" in report]
+    failed = [key for key in objects if f'LOST     bucket {BUCKET}, key "{key}"' in report]
     check(failed, f"no object is named: {report}")
     for key in objects:
         if key not in failed:
@@ -363,8 +370,7 @@ def tiers(sandbox):
     until("the restored object has replicas", lambda: local_bytes("disk-fast") > 3 * 70 * MIB, SETTLE_SECONDS)
     objects.put(nodes[0], "instant", 3 * MIB, StorageClass="GLACIER_IR")
     wait_for(nodes[0], "the new object is cold", lambda status: status["cold"]["logical_bytes"] > old + 2 * MIB)
-    until("its replicas are released", lambda: local_bytes("disk-fast") < 3 * 73 * MIB, SETTLE_SECONDS)
-    time.sleep(5)
+    until("its replicas are released", lambda: all(replica_bytes(node) < 71 * MIB for node in nodes), SETTLE_SECONDS)
 
     note("freezing the cold store")
     with cold.frozen():
@@ -467,11 +473,13 @@ def storage_features(sandbox):
         cold.configure(cluster)
         cluster.objects = OBJECTS.format(600_000)
         new_keys(cluster)
+        cluster.run("key", "init", "--dir", cluster.certificates)
         for node in cluster.nodes:
             node.options = 'disks = [{ path = "disk1" }]\n'
 
-    tables = STORAGE + KEY_FILES + manual_backup(sandbox.directory / "backup", key_file=backup_key)
+    tables = STORAGE + KEY_FILES + '\n[auth]\nanonymous = "admin"\n' + manual_backup(sandbox.directory / "backup", key_file=backup_key)
     cluster = sandbox.cluster("features", tables, regions=REGIONS[:2], nodes=3, partitions=4, prepare=prepare)
+    sign_in(sandbox, cluster)
     east, west = map(cluster.nodes_of, REGIONS[:2])
     objects, placed, marker = Objects(), Objects(), secrets.token_hex(16)
     cluster.create_bucket(BUCKET)
@@ -505,7 +513,7 @@ def storage_features(sandbox):
 
     note("backing up and restoring")
     create_point(east[0])
-    restore(east[0], "--bucket", BUCKET, "--into", "copy")
+    restore(east[0], "--bucket", BUCKET, "--prefix", "plain", "--into", "copy")
     Objects({key: value for key, value in objects.items() if key.startswith("plain")}).verify(east, "copy")
     check(east[0].s3.head_object(Bucket="copy", Key="plain-GLACIER_IR")["StorageClass"] == "GLACIER_IR", "the restore lost the class")
     source = {"Bucket": BUCKET, "Key": "kms-GLACIER_IR"}
@@ -517,7 +525,14 @@ def storage_features(sandbox):
     cluster.converge()
     wait_for_packs()
     before = sum(cold.sizes().values()), sum(map(os.path.getsize, shard_files(*(node.data for node in cluster.nodes))))
-    cli(east[0], "erase", "prefix", BUCKET, "erased/", "--yes")
+    erasure = json.loads(cli(east[0], "erase", "prefix", BUCKET, "erased/", "--yes", "--no-wait", "--json"))["id"]
+
+    def is_erased():
+        # The erasure waits until the backup has archived the log.
+        create_point(east[0])
+        return east[0].get(f"/v1/cluster/erasures/{erasure}")["state"] == "complete"
+
+    until("the erasure is complete", is_erased, SETTLE_SECONDS)
     after = sum(cold.sizes().values()), sum(map(os.path.getsize, shard_files(*(node.data for node in cluster.nodes))))
     check(before[0] - after[0] >= 2 * 5 * MIB and before[1] - after[1] >= 2 * 7 * MIB, f"the erasure freed too little: {before} to {after}")
     for key in [key for key in objects if key.startswith("erased/")]:

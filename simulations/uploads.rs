@@ -39,8 +39,8 @@ const SHARED_CONTENTS: u64 = 8;
 const SHARED_PERCENT: u64 = 60;
 const DELETES_PERCENT: u64 = 25;
 const COPIES_PERCENT: u64 = 30;
-/// Percentage of writes after which a client with storage classes leaves an object alone, so that its
-/// chunks settle into packs.
+/// Percentage of writes after which a client with storage classes leaves an object alone, so that
+/// its chunks settle into packs.
 const SETTLING_PERCENT: u64 = 8;
 /// Time limit for a region to fetch an object's data during the final check.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);

@@ -135,8 +135,8 @@ pub struct StorageOptions {
     /// `pack_interval_ms`, default 60,000, 100 to 86,400,000: minimum pause between the scans that
     /// pack, compact, repair and sweep object data.
     pub pack_interval: Duration,
-    /// `repair_after_ms`, default 600,000 (ten minutes), 0 to 2,592,000,000 (30 days): time for which
-    /// a node may be unreachable before its shards are rebuilt on other nodes.
+    /// `repair_after_ms`, default 600,000 (ten minutes), 0 to 2,592,000,000 (30 days): time for
+    /// which a node may be unreachable before its shards are rebuilt on other nodes.
     pub repair_after: Duration,
     /// `read_cache_bytes`, default 64 MiB, 0 to 1 TiB: memory for warm and cold chunks.
     pub read_cache_bytes: u64,
@@ -332,8 +332,8 @@ pub struct ObjectsOptions {
     /// rules, restores and `INTELLIGENT_TIERING`. Shorten it only for tests. The minimum of
     /// `garbage_grace_ms` is at most one such day.
     pub lifecycle_day: Duration,
-    /// `transition_min_bytes`, default 131,072, 0 to 1 GiB: size below which a lifecycle rule without
-    /// a size filter does not transition an object. The default is that of Amazon S3.
+    /// `transition_min_bytes`, default 131,072, 0 to 1 GiB: size below which a lifecycle rule
+    /// without a size filter does not transition an object. The default is that of Amazon S3.
     pub transition_min_bytes: u64,
     /// `access_log_interval_ms`, default 60,000, 100 to 3,600,000: time for which a node collects
     /// access log records before it writes them to the target bucket.

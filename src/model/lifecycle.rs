@@ -1,5 +1,6 @@
 //! Evaluates bucket lifecycle rules to determine when objects, noncurrent versions and incomplete
-//! multipart uploads expire, and when versions change their storage class. The effect of expiration is decided in the write path, by
+//! multipart uploads expire, and when versions change their storage class. The effect of expiration
+//! is decided in the write path, by
 //! [`ExpireVersion`](crate::model::rows::Operation::ExpireVersion).
 
 use std::time::Duration;

@@ -24,7 +24,8 @@ pub fn effective_version(object: &ObjectView) -> ObjectVersion {
 }
 
 /// Returns whether two values are equal, apart from their timestamps and the layout and storage
-/// class of object data. The lock of `other` may be stricter, because a restore never weakens a lock.
+/// class of object data. The lock of `other` may be stricter, because a restore never weakens a
+/// lock.
 #[must_use]
 pub fn are_equivalent(one: &Value, other: &Value) -> bool {
     match (one, other) {

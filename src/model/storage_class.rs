@@ -36,7 +36,8 @@ impl Tier {
     pub const ALL: [Self; 3] = [Self::Hot, Self::Warm, Self::Cold];
 }
 
-/// An S3 storage class. Lifecycle rules move objects only to later variants. The order is persisted.
+/// An S3 storage class. Lifecycle rules move objects only to later variants. The order is
+/// persisted.
 #[derive(
     Debug,
     Clone,

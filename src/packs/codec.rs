@@ -6,7 +6,8 @@ use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
 use crate::model::limits;
 use crate::model::striping::Scheme;
 
-/// Bytes of each shard that are coded at a time. The library's work area is up to 32 times as large.
+/// Bytes of each shard that are coded at a time. The library's work area is up to 32 times as
+/// large.
 const SLICE_BYTES: usize = 256 * 1024;
 
 /// Splits a pack into padded data shards, and appends the parity shards.

@@ -6,7 +6,8 @@
 //! - `region` commits catalog changes, and sends and serves the requests between nodes.
 //! - `layout` tracks the nodes that can hold shards, and `codec` encodes and decodes stripes.
 //! - `reader` and `writer` read chunks from packs and create packs.
-//! - `packer` packs and releases replicas. `compactor` moves chunks between packs and deletes packs.
+//! - `packer` packs and releases replicas. `compactor` moves chunks between packs and deletes
+//!   packs.
 //! - `repairer` rebuilds and rebalances shards.
 //! - `sweeper` deletes orphaned shards and cold objects, and `scrubber` verifies shards.
 //!

@@ -71,7 +71,8 @@ impl Packer {
             }
         }
         if !covered.is_empty() {
-            // Refresh the catalog: the pack may have been retired and surveyed before these rows arrived.
+            // Refresh the catalog: the pack may have been retired and surveyed before these rows
+            // arrived.
             region.catch_up().await?;
             scan.has_worked |= region
                 .chunks

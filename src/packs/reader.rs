@@ -14,7 +14,6 @@ use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use std::pin::pin;
 use crate::model::chunk::{Chunk, ChunkId};
 use crate::model::errors::RegionError;
 use crate::model::ids::NodeId;
@@ -29,6 +28,7 @@ use crate::ports::store::{Durability, Family, WriteSet};
 use crate::storage::compression::decompress;
 use crate::wire::keys::chunks as keys;
 use crate::wire::packs::{self, PackRequest};
+use std::pin::pin;
 
 /// Maximum time that a read waits for the latest catalog before it tries other regions.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -291,7 +291,8 @@ impl PackReader {
         limit: Duration,
         request: impl Future<Output = Result<T, ColdError>>,
     ) -> Result<T, ColdError> {
-        let timed_out = |limit: Duration| ColdError::Unavailable(format!("no response within {} s", limit.as_secs()));
+        let timed_out =
+            |limit: Duration| ColdError::Unavailable(format!("no response within {} s", limit.as_secs()));
         let (mut request, slow) = (pin!(request), limit / 4);
         let result = if let Ok(result) = timeout(slow, &mut request).await {
             result

@@ -296,7 +296,8 @@ impl PackRegion {
     /// Returns the combined demand of the region's nodes for each chunk.
     ///
     /// # Errors
-    /// Fails unless all reachable nodes respond, and together have the references of all partitions.
+    /// Fails unless all reachable nodes respond, and together have the references of all
+    /// partitions.
     pub(super) async fn survey(
         &self,
         ids: &[ChunkId],

@@ -1,4 +1,5 @@
-//! Rebuilds lost shards, moves shards between nodes, and retires the stripes that are beyond repair.
+//! Rebuilds lost shards, moves shards between nodes, and retires the stripes that are beyond
+//! repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -113,8 +113,8 @@ impl PackWriter {
         }
     }
 
-    /// Empties a queue, and returns whether a pack was written. A tier that fails does not block the
-    /// other tiers.
+    /// Empties a queue, and returns whether a pack was written. A tier that fails does not block
+    /// the other tiers.
     pub(super) async fn flush(&self, queue: &mut PackQueue) -> Result<bool, RegionError> {
         let (mut has_written, mut result) = (false, Ok(()));
         for ((tier, _), batch) in std::mem::take(&mut queue.batches) {
@@ -278,8 +278,8 @@ impl PackWriter {
         ))
     }
 
-    /// Uploads a cold pack. The store verifies the upload's signed hash. Reading the last chunk back
-    /// also proves that the object is complete and that this node may read it.
+    /// Uploads a cold pack. The store verifies the upload's signed hash. Reading the last chunk
+    /// back also proves that the object is complete and that this node may read it.
     async fn upload(&self, id: PackId, chunks: Vec<Chunk>) -> Result<Contents, RegionError> {
         let (cold, path) = self.reader.cold_path(id).await?;
         let blobs = chunks

@@ -59,8 +59,8 @@ pub trait ShardStore: Send + Sync + 'static {
     /// Fails if the runtime is shutting down. Unreadable disks are skipped.
     async fn list(&self, bucket: u8) -> Result<Vec<ShardId>, ShardError>;
 
-    /// Rewrites a shard of `len` bytes if it is on a draining disk, on a disk of the wrong class, or
-    /// not encrypted although it should be.
+    /// Rewrites a shard of `len` bytes if it is on a draining disk, on a disk of the wrong class,
+    /// or not encrypted although it should be.
     ///
     /// # Errors
     /// Fails if the shard must be moved but cannot be.

@@ -30,7 +30,8 @@ pub struct DemandReader<'a> {
 }
 
 impl DemandReader<'_> {
-    /// Returns the demand of this node's rows. Only the rows of `led` count toward [`Demand::rows`].
+    /// Returns the demand of this node's rows. Only the rows of `led` count toward
+    /// [`Demand::rows`].
     pub fn demand(self, chunk: &ChunkId, led: &PartitionSet) -> Result<Demand, ReadError> {
         let rows = all_needed_by(self.store, chunk, ROWS_MAX)?;
         let mut demand = Demand {

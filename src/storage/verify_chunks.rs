@@ -51,8 +51,8 @@ pub struct VerifiedChunks {
     /// Stored chunks whose contents are corrupt.
     pub corrupt: ChunkExamples,
     /// Chunks that rows reference but that are neither on this node nor in a pack. They may be lost
-    /// or may not have arrived yet, because rows replicate ahead of their chunks. Chunk arrivals are
-    /// not recorded, so the two cases cannot be distinguished.
+    /// or may not have arrived yet, because rows replicate ahead of their chunks. Chunk arrivals
+    /// are not recorded, so the two cases cannot be distinguished.
     pub missing: ChunkExamples,
     /// Number of stored chunks that no row needs, including recently unreferenced chunks.
     pub without_owner: u64,

@@ -1,5 +1,5 @@
-//! Finds the segment files on the disks. After a crash, replays the tail of a segment into the index
-//! and discards any torn write.
+//! Finds the segment files on the disks. After a crash, replays the tail of a segment into the
+//! index and discards any torn write.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

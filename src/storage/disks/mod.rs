@@ -1,7 +1,7 @@
 //! The disks that hold a node's object data (decision 0091).
 //!
-//! A node without configured disks uses its data directory. Otherwise the data directory counts as a
-//! draining disk, so any object data in it moves to the configured disks.
+//! A node without configured disks uses its data directory. Otherwise the data directory counts as
+//! a draining disk, so any object data in it moves to the configured disks.
 
 mod marker;
 

@@ -102,8 +102,8 @@ impl Files {
         self.directory(location, id.pack.bucket()).join(id.to_string())
     }
 
-    /// Opens a shard. Searches twice, because a concurrent move can put the shard on a disk that was
-    /// already searched.
+    /// Opens a shard. Searches twice, because a concurrent move can put the shard on a disk that
+    /// was already searched.
     fn open(&self, id: ShardId) -> Option<(Location, File)> {
         let mut locations = (0..2).flat_map(|_| self.locations(id.pack.0));
         locations.find_map(|location| {

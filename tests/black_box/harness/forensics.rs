@@ -18,8 +18,8 @@ pub(crate) struct Hit {
     pub(crate) is_encoded: bool,
 }
 
-/// Returns the files under `dir` that contain `text` verbatim, in hexadecimal, in a zstd frame or in
-/// any key or value of an SST file. No process may be writing to the directory.
+/// Returns the files under `dir` that contain `text` verbatim, in hexadecimal, in a zstd frame or
+/// in any key or value of an SST file. No process may be writing to the directory.
 pub(crate) fn search(dir: &Path, text: &str) -> Vec<Hit> {
     let hex = data_encoding::HEXUPPER.encode(text.as_bytes());
     let contains =

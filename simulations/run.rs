@@ -111,9 +111,7 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     let history = History::new(world.recorder().clone());
     let mut chaos = Chaos::new(mix, paths);
     chaos.set_clocks(&world);
-    for site in world.sites() {
-        world.boot(site);
-    }
+    world.sites().into_iter().for_each(|site| world.boot(site));
     bootstrap(mix, &mut world);
     if let Some(operations) = run_own_workload(mix, &mut world, &mut chaos) {
         return departure_report(mix, world, operations);

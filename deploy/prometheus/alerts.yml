@@ -268,6 +268,14 @@ groups:
           summary: "The disk {{ $labels.disk }} of {{ $labels.node }} has failed or rejects writes"
           runbook_url: docs/operations/alerts.md#atollobjectdiskfailed
 
+      - alert: AtollObjectDisksFilling
+        expr: sum by (region, node) (atoll_object_disk_available_bytes) / sum by (region, node) (atoll_object_disk_size_bytes) < 0.1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The object disks of {{ $labels.node }} have {{ $value | humanizePercentage }} free space"
+          runbook_url: docs/operations/alerts.md#atollobjectdisksfilling
+
       - alert: AtollColdStoreFailing
         expr: max by (region) (atoll_cold_store_failing) > 0
         for: 10m

@@ -466,6 +466,10 @@ tests:
         values: "1x40"
       - series: atoll_object_disk_failed{region="eu-west", node="eu-west-1", disk="/mnt/a"}
         values: "0x40"
+      - series: atoll_object_disk_available_bytes{region="us-east", node="us-east-1", disk="/mnt/a"}
+        values: "5x40"
+      - series: atoll_object_disk_size_bytes{region="us-east", node="us-east-1", disk="/mnt/a"}
+        values: "100x40"
       - series: atoll_cold_store_failing{region="us-east", node="us-east-1"}
         values: "1x40"
       - series: atoll_cold_store_failing{region="eu-west", node="eu-west-1"}
@@ -499,3 +503,10 @@ tests:
             exp_annotations:
               summary: Requests from us-east to its cold store are failing
               runbook_url: docs/operations/alerts.md#atollcoldstorefailing
+      - eval_time: 31m
+        alertname: AtollObjectDisksFilling
+        exp_alerts:
+          - exp_labels: {severity: ticket, region: us-east, node: us-east-1}
+            exp_annotations:
+              summary: The object disks of us-east-1 have 5% free space
+              runbook_url: docs/operations/alerts.md#atollobjectdisksfilling

@@ -33,8 +33,8 @@ pub(crate) async fn run(
 
 fn summary(storage: &RegionStorage) -> String {
     let scheme = match storage.scheme.as_deref() {
-        None => "paused: too few nodes are available".to_owned(),
-        Some(scheme) if scheme.starts_with("1+") => "none: data is replicated".to_owned(),
+        None => "paused: too few nodes are reachable and have free space".to_owned(),
+        Some(scheme) if scheme.starts_with("1+") => "none: new data stays replicated".to_owned(),
         Some(scheme) => scheme.to_owned(),
     };
     let stripes = storage.stripes.iter().map(|stripes| {

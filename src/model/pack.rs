@@ -123,8 +123,8 @@ pub enum PackState {
     /// The pack is still readable, but nodes must keep or fetch replicas of the chunks they use.
     Retired {
         since: WallTime,
-        /// Whether too few shards remain, or the cold object is missing. Such a pack becomes active
-        /// again if its data returns.
+        /// Whether too few shards remain, or the cold object is missing or corrupt. Such a pack
+        /// becomes active again if its data returns.
         is_lost: bool,
     },
 }

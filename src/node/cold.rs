@@ -96,11 +96,12 @@ async fn check(tier: &ColdTier, node: NodeId, existing: Vec<Sample>) -> Result<(
         tier.store.read(&path, range).await?;
     }
     let (path, bytes) = (format!("check/{node}"), Bytes::from_static(b"check"));
-    for range in tier
-        .store
-        .put(&path, vec![(ChunkId::in_default_scope(&bytes), bytes)])
-        .await?
-    {
+    let chunks = vec![(ChunkId::in_default_scope(&bytes), bytes)];
+    let written = tier.store.put(&path, chunks).await.map_err(|error| match error {
+        ColdError::Missing(url) => ColdError::Unavailable(format!("cannot write {url}: create the bucket")),
+        other => other,
+    });
+    for range in written? {
         tier.store.read(&path, range).await?;
     }
     tier.store.list("check").try_next().await?;

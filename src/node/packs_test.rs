@@ -99,6 +99,26 @@ async fn read_does_not_depend_on_a_holder_with_a_stalled_disk() {
 }
 
 #[tokio::test]
+async fn corrupt_cold_pack_is_lost_until_it_is_replaced() {
+    let cold = Arc::<MemoryCold>::default();
+    let builder = TestCluster::builder().region("us", 1).partitions(1);
+    let cluster = packing(builder, &cold).start_with_bucket().await;
+    let (nodes, bytes) = (cluster.nodes(), content("a", 100_000));
+    put(&nodes[0], "a", "GLACIER_IR", &bytes).await;
+    settle(nodes, &[Tier::Cold]).await;
+    let intact = cold.objects().clone();
+    cold.objects()
+        .values_mut()
+        .for_each(|object| object.truncate(1000));
+    nodes[0].s3("GET /photos/a", &[], b"").await.expect(503);
+    until(async || nodes[0].request_ok("GET /v1/cluster/storage", "").await.json()["lost_packs"] == 1).await;
+    *cold.objects() = intact;
+    until(async || nodes[0].request_ok("GET /v1/cluster/storage", "").await.json()["lost_packs"] == 0).await;
+    assert_readable(&nodes[0], "a", &bytes).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn shared_chunk_stays_in_the_hottest_required_tier() {
     let cold = Arc::<MemoryCold>::default();
     let cluster = packing(TestCluster::builder().region("us", 3).partitions(4), &cold)

@@ -198,7 +198,7 @@ impl Compactor {
         let region = &self.writer.region;
         match pack.state {
             PackState::Writing(node) if node == region.identity.node => {
-                drop(self.writer.generation.lock().await)
+                drop(self.writer.generation.lock().await);
             }
             PackState::Writing(node)
                 if region.is_custodian(pack.id) && !region.reachable().contains(&node) => {}
@@ -242,9 +242,9 @@ impl Compactor {
             scan.has_worked |= self.writer.region.retire(pack, false).await?.is_some();
             return Ok(());
         }
-        let is_obsolete = |stripe| scan.layout.is_obsolete(pack.tier, pack.id, stripe);
+        let should_convert = |stripe| scan.layout.should_convert(pack.tier, pack.id, stripe);
         let is_forced =
-            2 * live_bytes < inspection.stored_bytes || pack.stripe.as_ref().is_some_and(is_obsolete);
+            2 * live_bytes < inspection.stored_bytes || pack.stripe.as_ref().is_some_and(should_convert);
         scan.moving_bytes += self.queue_moves(inspection, is_forced, &mut scan.queue);
         Ok(())
     }

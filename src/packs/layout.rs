@@ -24,6 +24,9 @@ pub(crate) struct RegionLayout {
     /// Reachable nodes that are being removed.
     leaving: BTreeSet<NodeId>,
     all_disks_below_half_full: bool,
+    /// Bytes that this node may still add to each node by converting stripes to a larger scheme.
+    /// The custodians together leave a fifth of each node free.
+    growth_budget: u64,
 }
 
 fn candidate(node: NodeId, zone: Option<Zone>, disks: &[DiskReport], tier: Tier) -> Candidate {
@@ -70,6 +73,7 @@ impl RegionLayout {
             waiting: BTreeSet::new(),
             leaving: BTreeSet::new(),
             all_disks_below_half_full: true,
+            growth_budget: u64::MAX,
         };
         for (node, report) in reports {
             let disks = report.as_ref().map_or(&[][..], |report| &report.disks);
@@ -87,6 +91,11 @@ impl RegionLayout {
             } else if !staying.contains(node) {
                 layout.leaving.insert(*node);
                 continue;
+            } else {
+                let healthy = disks.iter().filter(|disk| disk.state == DiskState::Healthy);
+                let spare = healthy.map(|disk| disk.available_bytes.saturating_sub(disk.total_bytes / 5));
+                let share = spare.fold(0, u64::saturating_add) / reports.len() as u64;
+                layout.growth_budget = layout.growth_budget.min(share);
             }
             let zone = region.config.stripe_zone(*node, &staying);
             for (layout, tier) in layout.tiers.iter_mut().zip(Tier::ALL) {
@@ -144,34 +153,36 @@ impl RegionLayout {
             .plan(pack, stripe, health, self.waiting.is_empty())
     }
 
-    /// Returns whether the chunks of a stripe should be encoded again with the current scheme.
-    pub(super) fn is_obsolete(&self, tier: Tier, pack: PackId, stripe: &Stripe) -> bool {
+    /// Returns whether the chunks of a stripe should be encoded again with the current scheme, and
+    /// reserves any additional space.
+    pub(super) fn should_convert(&mut self, tier: Tier, pack: PackId, stripe: &Stripe) -> bool {
         let (layout, Ok((best, _))) = (self.tier(tier), self.place(tier, pack)) else {
             return false;
         };
-        let mut holders = stripe.shards.iter().map(|shard| shard.node);
+        let holders = stripe.shards.iter().map(|shard| shard.node);
+        let grows = best.is_larger_than(stripe.scheme);
         if best == stripe.scheme {
             return false;
         } else if holders.clone().any(|node| self.leaving.contains(&node)) {
-            return self
-                .plan(
-                    tier,
-                    pack,
-                    stripe,
-                    &vec![ShardHealth::Healthy; stripe.shards.len()],
-                )
-                .is_empty();
-        } else if layout.supports(stripe.scheme) {
-            return layout.scheme() == Some(best);
+            let health = vec![ShardHealth::Healthy; stripe.shards.len()];
+            return self.plan(tier, pack, stripe, &health).is_empty();
         }
-        // No node can take over the lost shards. A narrower scheme restores redundancy, but must
-        // not fill the remaining disks.
-        let lost = holders
-            .by_ref()
-            .filter(|node| self.health(*node, None) == ShardHealth::Lost);
-        let redundancy = usize::from(stripe.scheme.parity).saturating_sub(lost.count());
-        usize::from(best.parity) > redundancy
-            && (self.all_disks_below_half_full || !best.is_larger_than(stripe.scheme))
+        let is_better = if layout.supports(stripe.scheme) {
+            layout.scheme() == Some(best)
+        } else {
+            // No node can take over the lost shards. A narrower scheme restores redundancy, but
+            // must not fill the remaining disks.
+            let lost = holders.filter(|node| self.health(*node, None) == ShardHealth::Lost);
+            let redundancy = usize::from(stripe.scheme.parity).saturating_sub(lost.count());
+            usize::from(best.parity) > redundancy && (self.all_disks_below_half_full || !grows)
+        };
+        if !is_better || !grows {
+            return is_better;
+        }
+        let shard_bytes =
+            u64::from(stripe.shard_bytes) * u64::from(stripe.scheme.data) / u64::from(best.data);
+        self.growth_budget = self.growth_budget.saturating_sub(shard_bytes);
+        self.growth_budget > 0
     }
 }
 

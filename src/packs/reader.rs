@@ -136,7 +136,7 @@ impl PackReader {
         let (pack, _) = self.locate(&[id]).await.ok()?.pop()??;
         let cause = match (pack.tier, pack.is_lost()) {
             (Tier::Cold, false) => "the cold store cannot be read",
-            (Tier::Cold, true) => "it is missing from the cold store",
+            (Tier::Cold, true) => "it is missing from the cold store, or corrupt",
             _ => "too few of its shards are readable",
         };
         Some(RegionError::unavailable(format!(
@@ -263,10 +263,7 @@ impl PackReader {
             .await;
         if let Err(error @ (ColdError::Corrupt(_) | ColdError::Missing(_))) = &read
             && pack.is_active()
-            && let Ok(Some(_)) = self
-                .region
-                .retire(pack, matches!(error, ColdError::Missing(_)))
-                .await
+            && let Ok(Some(_)) = self.region.retire(pack, true).await
         {
             tracing::error!(pack = %pack.id, %error, "a cold pack is unreadable; fetching its chunks from other regions");
         }
@@ -317,13 +314,27 @@ impl PackReader {
             .map_err(unavailable)
     }
 
+    /// Returns whether every chunk of a pack can be read.
+    pub(super) async fn is_intact(&self, pack: &Pack) -> Result<bool, RegionError> {
+        let id = pack.id;
+        for (chunk, extent) in self.region.catalog(move |catalog| catalog.contents(id)).await? {
+            if Box::pin(self.read_at(chunk, pack, extent)).await.is_err() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns the states of shards. Omits the shards of holders that do not respond.
     pub(super) async fn probe(&self, shards: Vec<Shard>) -> BTreeMap<ShardId, ShardState> {
-        self.probe_each(shards).concat().await
+        self.probe_each(&shards).concat().await
     }
 
     /// Yields the states of shards, one holder at a time.
-    fn probe_each(&self, shards: Vec<Shard>) -> impl Stream<Item = BTreeMap<ShardId, ShardState>> + Unpin {
+    fn probe_each(
+        &self,
+        shards: &[Shard],
+    ) -> impl Stream<Item = BTreeMap<ShardId, ShardState>> + Unpin + use<'_> {
         let (reachable, mut by_node) = (
             self.region.reachable(),
             BTreeMap::<NodeId, BTreeSet<ShardId>>::new(),
@@ -379,7 +390,7 @@ impl PackReader {
         let mut uncertain: Vec<_> = located.iter().flatten().collect();
         uncertain.retain(|location| !is_readable(&states, location));
         let shards = uncertain.iter().flat_map(|(pack, _)| pack.shards());
-        let mut responses = self.probe_each(shards.copied().collect());
+        let mut responses = self.probe_each(&shards.copied().collect::<Vec<_>>());
         while !uncertain.is_empty()
             && let Some(response) = responses.next().await
         {
@@ -394,7 +405,7 @@ impl PackReader {
         let checks = stream::iter(checks.collect::<Vec<_>>()).buffered(COLD_PROBES_MAX);
         let cold: BTreeMap<PackId, bool> = checks.try_collect().await?;
         let is_available = |location @ (pack, _): &(Pack, Extent)| match pack.stripe {
-            None => cold[&pack.id],
+            None => cold[&pack.id] && !pack.is_lost(),
             Some(_) => is_readable(&states, location),
         };
         Ok(located

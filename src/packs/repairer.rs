@@ -120,7 +120,7 @@ impl Repairer {
         let reset_to_active = PackChange::Put(pack.with_state(PackState::Active), Vec::new());
         let Some(stripe) = &pack.stripe else {
             return Ok(pack.is_lost()
-                && self.0.is_in_cold_store(id).await?
+                && self.0.is_intact(&pack).await?
                 && region.commit(reset_to_active).await?);
         };
         let layout = RegionLayout::load(region).await;

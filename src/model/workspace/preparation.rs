@@ -207,28 +207,6 @@ impl Preparation {
                 self.write_parts(workspace, request, once(Delta::ObjectPut { part, value }))
             }
             Operation::RemoveObjectVersion { id } => self.remove_version(workspace, request, id, None),
-            Operation::TagObject { id, timestamp, tags } => {
-                let (version, tags, target) = (*timestamp, tags.clone(), (id, tags_sub_key(id)));
-                self.tag_version(workspace, request, target, ObjectTags { version, tags })
-            }
-            Operation::SetObjectAcl { id, timestamp, acl } => {
-                let (version, tags) = (*timestamp, vec![(ACL.to_owned(), acl.clone())]);
-                let target = (id, acl_sub_key(id));
-                self.tag_version(workspace, request, target, ObjectTags { version, tags })
-            }
-            Operation::SetObjectStorage {
-                id,
-                timestamp,
-                storage,
-            } => {
-                let (version, tags) = (*timestamp, storage.to_headers().collect());
-                self.tag_version(
-                    workspace,
-                    request,
-                    (id, storage_sub_key(id)),
-                    ObjectTags { version, tags },
-                )
-            }
             Operation::ExpireVersion {
                 id,
                 timestamp,
@@ -242,8 +220,37 @@ impl Preparation {
             Operation::Sweep(purge) => self.write_if_stored(workspace, request, Delta::Purge(purge.clone())),
             Operation::Erase { cutoff, .. } => self.erase(workspace, request, cutoff),
             Operation::LockObject { id, change } => self.lock_version(workspace, request, id, *change),
-            _ => self.write_row(workspace, request),
+            _ => self.write_attributes_or_row(workspace, request),
         }
+    }
+
+    /// Applies an operation that replaces an attribute of an object version, or writes one row.
+    fn write_attributes_or_row<S: RowSource>(
+        &mut self,
+        workspace: &mut Workspace<'_, S>,
+        request: &WriteRequest,
+    ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
+        let (target, version, tags) = match &request.operation {
+            Operation::TagObject { id, timestamp, tags } => {
+                ((id, tags_sub_key(id)), *timestamp, tags.clone())
+            }
+            Operation::SetObjectAcl { id, timestamp, acl } => (
+                (id, acl_sub_key(id)),
+                *timestamp,
+                vec![(ACL.to_owned(), acl.clone())],
+            ),
+            Operation::SetObjectStorage {
+                id,
+                timestamp,
+                storage,
+            } => (
+                (id, storage_sub_key(id)),
+                *timestamp,
+                storage.to_headers().collect(),
+            ),
+            _ => return self.write_row(workspace, request),
+        };
+        self.tag_version(workspace, request, target, ObjectTags { version, tags })
     }
 
     /// Applies a delta to a set or map, unless the record has no rows.

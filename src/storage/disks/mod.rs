@@ -101,6 +101,10 @@ impl Disk {
         self.status.lock().is_draining
     }
 
+    pub(super) fn is_read_only(&self) -> bool {
+        self.status.lock().write_error.is_some()
+    }
+
     pub(super) fn class(&self) -> Tier {
         self.status.lock().class
     }
@@ -137,9 +141,9 @@ impl Disk {
 
     /// Excludes the disk from further writes until it passes a check, and converts the error.
     pub(super) fn on_write_error(&self, error: &io::Error) -> StoreError {
-        if self.marker.is_some() {
+        let reason = format!("a write failed: {error}");
+        if self.marker.is_some() && self.status.lock().write_error.replace(reason).is_none() {
             tracing::error!(disk = %self.path.display(), %error, "a write to the disk failed");
-            self.status.lock().write_error = Some(format!("a write failed: {error}"));
         }
         store_error(&self.path, error)
     }
@@ -175,7 +179,7 @@ impl Disk {
         *checks += 1;
         if let Some(marker) = &self.marker {
             self.set_failure(marker.verify_or_adopt(&self.path).err());
-            let has_failed = self.status.lock().write_error.is_some();
+            let has_failed = self.is_read_only();
             if self.is_readable() && (has_failed || checks.is_multiple_of(CHECKS_PER_WRITE)) {
                 match Marker::test_write(&self.path) {
                     Ok(()) => self.status.lock().write_error = None,

@@ -191,10 +191,14 @@ impl Files {
         };
         let _guard = self.lock(id);
         // A crash during an earlier relocation can leave two copies.
-        let copies: Vec<Location> = self
+        let mut copies: Vec<Location> = self
             .locations(id.pack.0)
             .filter(|location| self.path(location, id).exists())
             .collect();
+        // A copy on a read-only disk cannot be deleted, so it must not be moved more than once.
+        if copies.iter().any(|copy| !copy.disk.is_read_only()) {
+            copies.retain(|copy| !copy.disk.is_read_only());
+        }
         if copies.len() > 1 || copies.iter().any(is_misplaced) {
             self.write(id, tier, &self.read(id, &(0..len))?)?;
         }

@@ -61,7 +61,7 @@ function redundancy(storage) {
   const isReplicated = storage.scheme?.startsWith("1+");
   return [
     facts({
-      "Erasure coding": isReplicated ? "None: data is replicated" : (storage.scheme ?? "Paused"),
+      "Erasure coding": isReplicated ? "None: new data stays replicated" : (storage.scheme ?? "Paused"),
       "Cold store": storage.cold_target ?? "None",
       "Waiting to be packed or moved": bytes(storage.pending_bytes),
       "Degraded stripes": number(storage.degraded_stripes),

@@ -110,7 +110,8 @@ async fn corrupt_cold_pack_is_lost_until_it_is_replaced() {
     cold.objects()
         .values_mut()
         .for_each(|object| object.truncate(1000));
-    nodes[0].s3("GET /photos/a", &[], b"").await.expect(503);
+    let version = nodes[0].find_object("a").await.unwrap();
+    assert!(nodes[0].read_object("a", &version, 0..1).await.is_err());
     until(async || nodes[0].request_ok("GET /v1/cluster/storage", "").await.json()["lost_packs"] == 1).await;
     *cold.objects() = intact;
     until(async || nodes[0].request_ok("GET /v1/cluster/storage", "").await.json()["lost_packs"] == 0).await;

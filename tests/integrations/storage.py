@@ -120,14 +120,13 @@ def wait_for_stripes(nodes, scheme):
     return wait_for(nodes[0], f"all data is in complete {scheme} stripes", is_settled)
 
 
-def destroy(node, keep_marker=True):
+def destroy(node):
     """Deletes the object data of a running node."""
     for disk in node.data.glob("disk[0-9]"):
         for entry in disk.iterdir():
             if entry.is_dir():
-                shutil.rmtree(entry)
-            elif not keep_marker:
-                entry.unlink()
+                # The node may be writing to the directory, so it is moved away first.
+                shutil.rmtree(entry.rename(node.data.parent / secrets.token_hex(8)))
 
 
 def error_of(call, **arguments):
@@ -499,7 +498,7 @@ def storage_features(sandbox):
 
     def wait_for_packs():
         for nodes in east, west:
-            wait_for(nodes[0], "the replicas are released", lambda status: status["cold"]["logical_bytes"] and not status["pending_bytes"] and status["replicated"]["physical_bytes"] < 100_000)
+            wait_for(nodes[0], "the replicas are released", lambda status: status["cold"]["logical_bytes"] and not status["pending_bytes"] and not any(map(replica_bytes, nodes)))
 
     cluster.converge()
     wait_for_packs()

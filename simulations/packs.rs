@@ -38,6 +38,8 @@ pub const STORAGE_OPTIONS: &str = "pack_after_ms = 400\npack_interval_ms = 200\n
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than any commit can be delayed. Runs with a quota delete packs much sooner.
 const GRACE: Duration = Duration::from_secs(30);
+/// A scan that finds no work pauses for 19 times its duration, and faults can delay it by 20 s.
+const SCAN_PAUSE_MAX: Duration = Duration::from_secs(19 * 20);
 /// Interval at which the catalogs are checked. No pack is activated and deleted within it.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -220,7 +222,7 @@ fn wait_for(
     monitors: &mut [Monitor],
     check: fn(&World, RegionId) -> Result<(), String>,
 ) -> Result<(), String> {
-    let deadline = world.now() + 4 * GRACE;
+    let deadline = world.now() + 4 * GRACE + SCAN_PAUSE_MAX;
     loop {
         let result = world.members_serving().and_then(|_| {
             monitors

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::backup::S3ColdStore;
 use crate::config::ClusterConfig;
-use crate::model::chunk::ChunkId;
+use crate::model::chunk::{ChunkId, ChunkScope};
 use crate::model::ids::NodeId;
 use crate::model::placement::CopyId;
 use crate::model::storage_class::Tier;
@@ -96,7 +96,7 @@ async fn check(tier: &ColdTier, node: NodeId, existing: Vec<Sample>) -> Result<(
         tier.store.read(&path, range).await?;
     }
     let (path, bytes) = (format!("check/{node}"), Bytes::from_static(b"check"));
-    let chunks = vec![(ChunkId::in_default_scope(&bytes), bytes)];
+    let chunks = vec![(ChunkId::new(ChunkScope::default(), &bytes), bytes)];
     let written = tier.store.put(&path, chunks).await.map_err(|error| match error {
         ColdError::Missing(url) => ColdError::Unavailable(format!("cannot write {url}: create the bucket")),
         other => other,

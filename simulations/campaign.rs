@@ -20,6 +20,7 @@ use crate::rollback;
 use crate::run::{Report, run};
 use crate::splits;
 use crate::tickets;
+use crate::upgrades;
 use crate::world::recorder::Events;
 
 /// Number of trailing trace events printed for a failed seed.
@@ -164,6 +165,8 @@ pub enum Campaign {
     Locks,
     /// Erasure coding, repair and tiering under crashes and lost shards.
     Packs,
+    /// Rolling upgrades and downgrades.
+    Upgrades,
 }
 
 impl Campaign {
@@ -179,6 +182,7 @@ impl Campaign {
             Self::Regions => regions::mix(seed),
             Self::Locks => locks::mix(seed),
             Self::Packs => packs::mix(seed),
+            Self::Upgrades => upgrades::mix(seed),
             Self::Tickets => tickets::mix(seed),
             Self::Departures => departures::mix(seed),
         }
@@ -195,6 +199,7 @@ impl Campaign {
             Self::Regions => (&regions::REQUIRED, regions::SEEDS_THAT_REACH_ALL),
             Self::Locks => (&locks::REQUIRED, locks::SEEDS_THAT_REACH_ALL),
             Self::Packs => (&packs::REQUIRED, packs::SEEDS_THAT_REACH_ALL),
+            Self::Upgrades => (&upgrades::REQUIRED, upgrades::SEEDS_THAT_REACH_ALL),
             Self::Tickets => (&tickets::REQUIRED, tickets::SEEDS_THAT_REACH_ALL),
             Self::Departures => (&departures::REQUIRED, departures::SEEDS_THAT_REACH_ALL),
         }
@@ -395,26 +400,14 @@ pub fn show_failure(report: &Report) {
     for violation in report.violations.iter().take(10) {
         println!("--- {violation}");
     }
-    let nodes = match report.nodes {
-        _ if report.is_split_campaign => " --splits".to_owned(),
-        _ if report.is_quorum_lost => " --lost-quorums".to_owned(),
-        _ if report.is_region_campaign => " --regions".to_owned(),
-        _ if report.has_locks => " --locks".to_owned(),
-        _ if report.has_packs => " --packs".to_owned(),
-        _ if report.is_sale => " --tickets".to_owned(),
-        _ if report.is_departure => " --departures".to_owned(),
-        _ if report.is_rollback => " --rollbacks".to_owned(),
-        1 => String::new(),
-        nodes => format!(" --nodes {nodes}"),
-    };
-    let seed = report.seed;
+    let (options, seed) = (&report.options, report.seed);
     // A failed debug assertion does not reproduce in the optimized build.
     let build = if cfg!(debug_assertions) {
         " --unoptimized"
     } else {
         ""
     };
-    println!("--- reproduce with: scripts/simulate{build}{nodes} --seed {seed}");
+    println!("--- reproduce with: scripts/simulate{build} {options} --seed {seed}");
 }
 
 fn show_situations(situations: &BTreeMap<&'static str, u64>) {

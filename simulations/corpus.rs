@@ -20,6 +20,7 @@ use crate::scenarios::{outage_beyond_retention, with_stray_rows};
 use crate::splits::Case;
 use crate::splits::faults::{AimedFault, LeaderFault};
 use crate::tickets;
+use crate::upgrades;
 use crate::workload::Workload;
 use crate::world::disk::DiskSpeed;
 use crate::world::recorder::Events;
@@ -73,6 +74,12 @@ const ELUSIVE: [Mutation; 2] = [Mutation::IgnoreVoterFloors, Mutation::IgnoreOld
 pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
     if ROLLBACK_MUTATIONS.contains(&bug) {
         return rollback::mix(seed);
+    }
+    if matches!(
+        bug,
+        Mutation::UseFormatBeforeFinalize | Mutation::FinalizeWithoutUnreachable
+    ) {
+        return upgrades::mix(seed);
     }
     if bug == Mutation::RebuildCommitsWholeLog {
         return lost_quorum::mix(seed);

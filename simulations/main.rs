@@ -43,6 +43,7 @@ mod scenarios;
 mod secondaries;
 mod splits;
 mod tickets;
+mod upgrades;
 mod uploads;
 mod workload;
 mod world;
@@ -99,6 +100,9 @@ struct Arguments {
     /// Erasure-code, repair and tier object data.
     #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "mutations", "scenarios", "scenario", "bug"])]
     packs: bool,
+    /// Upgrade and downgrade nodes, and finalize the upgrade.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "packs", "mutations", "scenarios", "scenario", "bug"])]
+    upgrades: bool,
     /// Print the traffic and lag of mesh and hub topologies with up to 30 regions.
     #[arg(long, exclusive = true)]
     topologies: bool,
@@ -147,6 +151,7 @@ fn main() -> ExitCode {
         false if arguments.regions => Campaign::Regions,
         false if arguments.locks => Campaign::Locks,
         false if arguments.packs => Campaign::Packs,
+        false if arguments.upgrades => Campaign::Upgrades,
         false if arguments.tickets => Campaign::Tickets,
         false if arguments.departures => Campaign::Departures,
         false => Campaign::Faults { nodes },

@@ -167,6 +167,8 @@ pub struct Mix {
     pub has_locks: bool,
     /// Replaces the usual workload and checkers with those of [`crate::packs`].
     pub has_packs: bool,
+    /// Whether the nodes start with the previous release, and [`crate::upgrades`] upgrades them.
+    pub is_upgrade: bool,
     /// Whether [`crate::splits`] generated the run.
     pub is_split_campaign: bool,
     /// Duration of the phase in which clients run and faults are injected.
@@ -229,6 +231,7 @@ impl Mix {
             sale: None,
             has_locks: false,
             has_packs: false,
+            is_upgrade: false,
             is_split_campaign: false,
             duration: Duration::from_secs(dice.between(8, 25)),
             settle_time: SETTLE_TIME,

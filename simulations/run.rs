@@ -34,6 +34,7 @@ use crate::nodes::NodeOperator;
 use crate::objects;
 use crate::operator::Operator;
 use crate::regions::RegionOperator;
+use crate::upgrades::UpgradeOperator;
 use crate::uploads::Uploads;
 use crate::workload::{Client, HOME_NAMESPACE, History, SIBLINGS_NAMESPACE, configure};
 use crate::world::network::{Path, Paths};
@@ -60,16 +61,8 @@ const STABILIZATION_PERIOD: Duration = Duration::from_secs(12);
 /// The result of a run.
 pub struct Report {
     pub seed: u64,
-    /// Nodes per region.
-    pub nodes: u64,
-    pub is_rollback: bool,
-    pub is_quorum_lost: bool,
-    pub is_departure: bool,
-    pub is_sale: bool,
-    pub has_locks: bool,
-    pub has_packs: bool,
-    pub is_split_campaign: bool,
-    pub is_region_campaign: bool,
+    /// The options that select this run together with the seed.
+    pub options: String,
     pub violations: Vec<Violation>,
     pub situations: BTreeMap<&'static str, u64>,
     /// The most recent events, whereas `hash` covers all events. Empty if events were dropped.
@@ -116,15 +109,18 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     if let Some(operations) = run_own_workload(mix, &mut world, &mut chaos) {
         return departure_report(mix, world, operations);
     }
-    let mut nodes = NodeOperator::new(mix, &world);
-    let mut regions = RegionOperator::start(mix, &mut world);
+    let mut operators = Operators {
+        nodes: NodeOperator::new(mix, &world),
+        regions: RegionOperator::start(mix, &mut world),
+        upgrade: UpgradeOperator::new(mix, &world),
+    };
     let mut expected = None;
     let settled = match &mix.rollback {
         Some(rollback) => {
-            expected = Some(rollback.run(mix, &mut world, (&mut chaos, &mut nodes)));
-            liveness_phase(mix, &mut world, (&mut chaos, &mut nodes, &mut regions), &history)
+            expected = Some(rollback.run(mix, &mut world, (&mut chaos, &mut operators.nodes)));
+            liveness_phase(mix, &mut world, &mut chaos, &mut operators, &history)
         }
-        None => run_workload(mix, &mut world, (&mut chaos, &mut nodes, &mut regions), &history),
+        None => run_workload(mix, &mut world, &mut chaos, &mut operators, &history),
     };
     let finals = gather(&mut world, &history);
     let outcome = expected.map(|expected| expected.observe(&world));
@@ -146,15 +142,7 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     }
     Report {
         seed: mix.seed,
-        nodes: mix.nodes,
-        is_departure: false,
-        is_sale: false,
-        has_locks: false,
-        has_packs: false,
-        is_rollback: outcome.is_some(),
-        is_quorum_lost: mix.rollback.is_some_and(|rollback| rollback.is_quorum_lost),
-        is_split_campaign: mix.is_split_campaign,
-        is_region_campaign: mix.joining_regions > 0,
+        options: options(mix),
         violations,
         situations,
         trace: record.trace,
@@ -163,6 +151,30 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
         commits: evidence.logged.len(),
         simulated,
     }
+}
+
+/// Returns the command-line options of the campaign that generates `mix`.
+fn options(mix: &Mix) -> String {
+    let option = match mix.rollback {
+        _ if mix.is_split_campaign => "--splits",
+        _ if mix.is_upgrade => "--upgrades",
+        _ if mix.joining_regions > 0 => "--regions",
+        _ if mix.has_locks => "--locks",
+        _ if mix.has_packs => "--packs",
+        _ if mix.sale.is_some() => "--tickets",
+        _ if mix.departure.is_some() => "--departures",
+        Some(rollback) if rollback.is_quorum_lost => "--lost-quorums",
+        Some(_) => "--rollbacks",
+        None => return format!("--nodes {}", mix.nodes),
+    };
+    option.to_owned()
+}
+
+/// The simulated operators, who act in both phases of a run.
+struct Operators {
+    nodes: NodeOperator,
+    regions: RegionOperator,
+    upgrade: UpgradeOperator,
 }
 
 /// Runs the workload of a run that has its own checks, and returns the number of operations.
@@ -192,15 +204,7 @@ fn departure_report(mix: &Mix, world: World, operations: usize) -> Report {
     let (simulated, record) = shut_down(world);
     Report {
         seed: mix.seed,
-        nodes: mix.nodes,
-        is_rollback: false,
-        is_quorum_lost: false,
-        is_departure: mix.departure.is_some(),
-        is_sale: mix.sale.is_some(),
-        has_locks: mix.has_locks,
-        has_packs: mix.has_packs,
-        is_split_campaign: false,
-        is_region_campaign: false,
+        options: options(mix),
         violations: record.violations,
         situations: record.situations,
         trace: record.trace,
@@ -215,13 +219,14 @@ fn departure_report(mix: &Mix, world: World, operations: usize) -> Report {
 fn run_workload(
     mix: &Mix,
     world: &mut World,
-    (chaos, nodes, regions): (&mut Chaos, &mut NodeOperator, &mut RegionOperator),
+    chaos: &mut Chaos,
+    operators: &mut Operators,
     history: &History,
 ) -> Settled {
     let consumers = Consumers::start(mix, world);
     let uploads = Uploads::start(mix, world);
-    safety_phase(mix, world, (chaos, nodes, regions), history);
-    let settled = liveness_phase(mix, world, (chaos, nodes, regions), history);
+    safety_phase(mix, world, chaos, operators, history);
+    let settled = liveness_phase(mix, world, chaos, operators, history);
     if matches!(settled, Settled::After(_)) {
         objects::check(mix, world);
         uploads.check(mix, world);
@@ -357,7 +362,12 @@ fn check_leaders(world: &World) -> Result<(), String> {
 fn safety_phase(
     mix: &Mix,
     world: &mut World,
-    (chaos, nodes, regions): (&mut Chaos, &mut NodeOperator, &mut RegionOperator),
+    chaos: &mut Chaos,
+    Operators {
+        nodes,
+        regions,
+        upgrade,
+    }: &mut Operators,
     history: &History,
 ) {
     let until = world.now() + mix.duration;
@@ -391,6 +401,7 @@ fn safety_phase(
         regions.act(world);
         regions.inject_split(world, chaos);
         nodes.act(world);
+        upgrade.act(world);
         world.step();
         voters.check(world);
         if world.now() - sampled_at >= SAMPLE_INTERVAL {
@@ -404,7 +415,12 @@ fn safety_phase(
 fn liveness_phase(
     mix: &Mix,
     world: &mut World,
-    (chaos, nodes, regions): (&mut Chaos, &mut NodeOperator, &mut RegionOperator),
+    chaos: &mut Chaos,
+    Operators {
+        nodes,
+        regions,
+        upgrade,
+    }: &mut Operators,
     history: &History,
 ) -> Settled {
     chaos.heal(world);
@@ -414,6 +430,7 @@ fn liveness_phase(
     loop {
         regions.act(world);
         nodes.act(world);
+        upgrade.act(world);
         world.step();
         let waited = world.now() - started;
         if world.now() - checked_at < CONVERGENCE_POLL_INTERVAL {
@@ -424,6 +441,7 @@ fn liveness_phase(
         activities::check_failures(world);
         let timed_out = waited > mix.settle_time;
         let unfinished = nodes.unfinished(world).or_else(|| regions.unfinished(world));
+        let unfinished = unfinished.or_else(|| upgrade.unfinished(world));
         match unfinished.or_else(|| check_converged(world).err()) {
             Some(detail) if timed_out => {
                 world.recorder().event(format_args!("not settled: {detail}"));

@@ -41,6 +41,7 @@ use super::process::{ExitReason, Machine, ProcessStatus};
 use super::time::{self, ProcessClock};
 use crate::evidence::Moment;
 use crate::objects::{DirectRequest, DirectResponse};
+use crate::upgrades;
 
 /// Reply channels of in-flight requests, in arrival order.
 ///
@@ -255,7 +256,13 @@ impl Boot {
             now: self.clock().now(),
         };
         let identity = check_or_create(self.machine.disk.as_ref(), Path::new("simulated"), &expected);
-        identity.map_err(|error| error.to_string())
+        let identity = identity.map_err(|error| error.to_string())?;
+        // Emulates the format check of an earlier release.
+        if identity.level().required > self.machine.supported_level {
+            self.machine.fabric.recorder.reached(upgrades::LATE_DOWNGRADE);
+            return Err("the data directory has a newer format".to_owned());
+        }
+        Ok(identity)
     }
 
     async fn assemble(
@@ -280,6 +287,7 @@ impl Boot {
             network: Arc::new(self.machine.fabric.open(self.machine.site)),
             blocking: BlockingWork::Inline,
             raft_entries_kept: self.machine.raft_entries_retained,
+            supported_level: self.machine.supported_level,
             start_empty: false,
             scratch: std::env::temp_dir(),
             is_replica_id_confirmed: false,

@@ -25,6 +25,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll::model::feature_level::FeatureLevel;
 use atoll::model::ids::RegionId;
 use atoll::node::Handles;
 use parking_lot::Mutex;
@@ -123,6 +124,11 @@ impl World {
                 fabric: fabric.clone(),
                 has_torn_tail: false,
                 raft_entries_retained: mix.raft_entries_retained,
+                supported_level: if mix.is_upgrade {
+                    FeatureLevel::OLDEST
+                } else {
+                    FeatureLevel::LATEST
+                },
                 is_reconfigurable,
             };
             let node = Node {
@@ -255,6 +261,13 @@ impl World {
     /// Returns whether the node's last exit, not counting crashes, was a startup failure.
     pub fn failed_to_start(&self, site: Site) -> bool {
         self.node(site).failed_to_start
+    }
+
+    /// Installs a binary that supports feature levels up to `level`. Takes effect at the next boot.
+    pub fn install(&mut self, site: Site, level: FeatureLevel) {
+        self.recorder()
+            .event(format_args!("{site} has a binary for feature level {level}"));
+        self.node_mut(site).machine.supported_level = level;
     }
 
     /// Boots a node, unless it is already up or is a spare.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use atoll::config::ClusterConfig;
+use atoll::model::feature_level::FeatureLevel;
 use atoll::node::Handles;
 use atoll::storage::MemoryCold;
 use parking_lot::{Mutex, MutexGuard};
@@ -37,6 +38,8 @@ pub struct Machine {
     pub has_torn_tail: bool,
     /// Number of applied entries that each Raft log retains per partition.
     pub raft_entries_retained: u64,
+    /// The highest feature level of the installed binary.
+    pub supported_level: FeatureLevel,
     /// Whether the configuration can change during the run.
     pub is_reconfigurable: bool,
 }

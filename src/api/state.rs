@@ -36,6 +36,7 @@ use crate::coordinator::regions::Regions;
 use crate::coordinator::replication_admin::ReplicationAdmin;
 use crate::coordinator::sessions::Sessions;
 use crate::coordinator::settings_store::SettingsStore;
+use crate::coordinator::upgrades::Upgrades;
 use crate::erasure::Erasures;
 use crate::feeds::Feeds;
 use crate::health::status::StatusReporter;
@@ -136,6 +137,7 @@ pub(crate) struct ClusterApi {
     pub(crate) objects: Objects,
     pub(crate) security: Arc<Security>,
     pub(crate) region_admin: Arc<RegionAdmin>,
+    pub(crate) upgrades: Arc<Upgrades>,
     pub(crate) placements: Arc<PlacementRouter>,
     pub(crate) placement_admin: Arc<PlacementAdmin>,
     pub(crate) erasures: Arc<Erasures>,

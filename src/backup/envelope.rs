@@ -26,6 +26,8 @@ const BLOB_BYTES_MAX: u64 = 256 << 20;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum OpenError {
     Corrupt(&'static str),
+    /// The blob is intact, but another release wrote it.
+    UnknownFormat(u8),
     /// Describes how the blob is stored.
     WrongKey(&'static str),
 }
@@ -83,7 +85,7 @@ impl Envelope {
         let parts = intact.and_then(|(content, _)| content.split_at_checked(HEADER_BYTES));
         let (header, mut payload) = parts.ok_or(OpenError::Corrupt("checksum mismatch"))?;
         if header[0] != FORMAT {
-            return Err(OpenError::Corrupt("its format is unknown to this version"));
+            return Err(OpenError::UnknownFormat(header[0]));
         }
         match &header[1..9] {
             id if id == self.key_id => {}

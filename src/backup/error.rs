@@ -94,7 +94,7 @@ impl From<StoreError> for BackupError {
 impl From<DecodeError> for BackupError {
     fn from(error: DecodeError) -> Self {
         Self::Rejected(format!(
-            "{error}: check that the backup was written by this version of Atoll"
+            "{error}: use the version of Atoll that wrote the backup, or a newer one"
         ))
     }
 }

@@ -170,6 +170,11 @@ impl Target {
                 OpenError::Corrupt(reason) => {
                     self.corrupt(path, format!("{reason} in the block at byte {offset}"))
                 }
+                OpenError::UnknownFormat(format) => BackupError::Rejected(format!(
+                    "the backup file {} has format {format}, which this version of Atoll cannot \
+                     read: use the version that wrote the backup, or a newer one",
+                    self.describe(path)
+                )),
                 OpenError::WrongKey(state) => BackupError::WrongKey {
                     file: self.describe(path),
                     state,

@@ -14,6 +14,7 @@ mod encoding;
 mod encryption;
 pub(crate) mod endpoints;
 pub(crate) mod error;
+mod generate;
 pub(crate) mod limits;
 pub(crate) mod lines;
 pub(crate) mod output;
@@ -58,16 +59,18 @@ mod region;
 mod scrub;
 mod sink;
 mod status;
+mod upgrade;
 mod watch;
 mod worker;
 
 #[cfg(test)]
 pub(crate) mod fake_node;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use atoll_client::node::backoff;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
@@ -114,6 +117,18 @@ pub(crate) enum Command {
     // Clients of running nodes.
     #[command(flatten)]
     Client(ClientCommand),
+    /// Print a shell completion script
+    #[command(after_help = "Example:\n  source <(atoll completions bash)")]
+    Completions {
+        /// The shell that loads the script
+        #[arg(value_enum)]
+        shell: clap_complete::Shell,
+    },
+    /// Write a man page for every command
+    ManPages {
+        /// Output directory; created if missing
+        dir: PathBuf,
+    },
 }
 
 /// Commands that connect to running nodes.
@@ -175,6 +190,9 @@ pub(crate) enum ClientCommand {
     /// Show or change the regions of the cluster
     #[command(subcommand)]
     Region(region::RegionCommand),
+    /// Show the progress of a rolling upgrade, or finalize it
+    #[command(subcommand)]
+    Upgrade(upgrade::UpgradeCommand),
     /// Confine namespaces and buckets to a set of regions
     #[command(subcommand)]
     Placement(placement::PlacementCommand),
@@ -240,6 +258,7 @@ impl ClientCommand {
             Self::Conflicts(args) => conflicts::run(args, context).await,
             Self::Link(command) => link::run(command, context).await,
             Self::Region(command) => region::run(command, context).await,
+            Self::Upgrade(command) => upgrade::run(command, context).await,
             Self::Placement(command) => placement::run(command, context).await,
             Self::Node(command) => nodes::run(command, context).await,
             Self::Key(command) => key::run(command, context).await,
@@ -254,7 +273,7 @@ impl ClientCommand {
 
 /// Entry point of a binary without the `lab` feature. Runs a command and returns its exit code.
 pub fn main() -> ExitCode {
-    parse_and_run(Command::run)
+    parse_and_run(Command::run::<Command>)
 }
 
 /// Parses the process arguments as a command of type `C` and passes the command to `run`.
@@ -277,7 +296,8 @@ pub(crate) fn parse_and_run<C: Subcommand>(run: impl FnOnce(C, ConnectionArgs) -
 }
 
 impl Command {
-    pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
+    /// Runs the command. `C` is the binary's full command set, for completions and man pages.
+    pub(crate) fn run<C: Subcommand>(self, connection: ConnectionArgs) -> ExitCode {
         match self {
             Self::Serve(args) => args.run(),
             Self::Dns(command) => command.run(connection),
@@ -287,6 +307,10 @@ impl Command {
                 Err(error) => node::fail(&error),
             },
             Self::Verify(args) => args.run(connection),
+            Self::Completions { shell } => generate::print_completions(Cli::<C>::command(), shell)
+                .map_or_else(|error| error.report(), |()| ExitCode::SUCCESS),
+            Self::ManPages { dir } => generate::write_man_pages(Cli::<C>::command(), &dir)
+                .map_or_else(|error| error.report(), |()| ExitCode::SUCCESS),
             Self::Client(command) => {
                 client_command::run(connection, async |context| Box::pin(command.run(context)).await)
             }
@@ -296,8 +320,6 @@ impl Command {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     type Cli = super::Cli<Command>;

@@ -172,12 +172,6 @@ impl ClusterConfig {
             .flat_map(|region| region.nodes.iter().map(move |node| (region, node)))
     }
 
-    /// Returns all regions other than `id`, in file order.
-    pub fn peers_of(&self, id: &RegionId) -> impl Iterator<Item = &RegionConfig> {
-        let id = *id;
-        self.regions.iter().filter(move |region| region.id != id)
-    }
-
     /// Returns the simulated network conditions for a direction. If none are configured, the link
     /// has no delay, loss or bandwidth limit.
     pub fn link(&self, direction: Direction) -> LinkShape {
@@ -342,7 +336,6 @@ mod tests {
     fn lookups_preserve_file_order() {
         let config = two_regions();
         assert_eq!(list(config.region_ids()), "west, east");
-        assert_eq!(list(config.peers_of(&region("west")).map(|peer| peer.id)), "east");
         assert_eq!(list(config.directions()), "west to east, east to west");
         let (node_region, node) = config.node(&"east-2".parse().unwrap()).unwrap();
         assert_eq!((node_region.id, node.http.port()), (region("east"), 3));

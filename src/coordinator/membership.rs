@@ -207,6 +207,7 @@ impl Membership {
         if list.is_provisional() && self.groups.is_resynced(SYSTEM_PARTITION) {
             self.region_table
                 .adopt(&Arc::new(RegionList::clone(list).recorded()));
+            self.region_table.on_first_list();
         }
     }
 
@@ -409,7 +410,7 @@ impl Membership {
     }
 
     /// Returns every other node of the linked regions, with a connection if the node is reachable.
-    fn other_nodes(&self) -> Vec<(PeerNode, Option<Arc<dyn Connection>>)> {
+    pub(super) fn other_nodes(&self) -> Vec<(PeerNode, Option<Arc<dyn Connection>>)> {
         let (now, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
         let mut nodes = Vec::new();
         for link in self.peers.links() {

@@ -67,5 +67,6 @@ pub(crate) mod sessions;
 pub(crate) mod settings;
 pub(crate) mod settings_store;
 pub(crate) mod staleness;
+pub(crate) mod upgrades;
 pub(crate) mod usage;
 pub(crate) mod writer;

@@ -29,7 +29,7 @@ enum Command {
 pub fn main() -> ExitCode {
     cli::parse_and_run(|command: Command, connection| match command {
         Command::Dev(args) => args.run(),
-        Command::Production(command) => command.run(connection),
+        Command::Production(command) => command.run::<Command>(connection),
         Command::Bench(args) => {
             client_command::run(connection, async |context| bench::run(args, context).await)
         }

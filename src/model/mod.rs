@@ -14,6 +14,7 @@ pub mod digest;
 pub mod entry;
 pub mod erasure;
 pub mod errors;
+pub mod feature_level;
 pub mod feed;
 pub mod generations;
 pub mod health;

@@ -183,6 +183,10 @@ pub enum Mutation {
     DeletePackWithoutSurvey,
     /// The sweep deletes the shards of a pack that is still being written.
     SweepShardsInFlight,
+    /// An upgraded node writes its newest formats before the upgrade is finalized.
+    UseFormatBeforeFinalize,
+    /// An upgrade is finalized without the nodes that are unreachable.
+    FinalizeWithoutUnreachable,
 }
 
 #[cfg(feature = "simulation")]

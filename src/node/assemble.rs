@@ -374,7 +374,7 @@ fn load_handles(
     // Finish interrupted snapshot installs and replica drops before reading any data.
     finish_installs(ports.store.as_ref(), cluster.partitions)?;
     finish_drops(ports.store.as_ref(), cluster.partitions)?;
-    let paused = stored_pauses(ports.store.as_ref(), identity.node)?;
+    let paused = stored_pauses(ports.store.as_ref())?;
     let peers = Arc::clone(&joined.regions.peers);
     // A multi-node region takes its incarnation from the Raft term instead (decision 0046).
     let is_confirmed = joined.membership.is_some() || peers.is_empty() || ports.is_replica_id_confirmed;

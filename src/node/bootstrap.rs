@@ -14,6 +14,7 @@ use crate::config::ClusterConfig;
 use crate::model::consensus::{
     BootstrapState, Layout, LocalMembership, MemberId, NodeRole, REGION_GROUP, SplitLevel,
 };
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{Incarnation, NodeId};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 use crate::node::peers::load_regions;
@@ -33,7 +34,7 @@ use crate::topology::node_table::NodeTable;
 use crate::topology::region_table::RegionTable;
 use crate::wire::bootstrap::{decode_bootstrap, encode_bootstrap};
 use crate::wire::keys::{meta, raft};
-use crate::wire::messages::{Introduction, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use crate::wire::messages::Introduction;
 use crate::wire::raft::{
     StoredApplied, StoredLogId, StoredMembers, decode_applied, encode_applied, encode_log_id,
 };
@@ -173,8 +174,8 @@ async fn mark_for_resync(
 
 fn introduction(identity: &Identity, ports: &NodePorts) -> Introduction {
     Introduction {
-        protocol_min: PROTOCOL_VERSION_MIN,
-        protocol_max: PROTOCOL_VERSION,
+        protocol_min: FeatureLevel::OLDEST.protocol_version(),
+        protocol_max: ports.supported_level.protocol_version(),
         software: env!("CARGO_PKG_VERSION").to_owned(),
         cluster: identity.cluster,
         region: identity.region,

@@ -16,6 +16,7 @@ use crate::catalog::access::AccessRules;
 use crate::config::ClusterConfig;
 use crate::coordinator::configuration::FixedConfiguration;
 use crate::maintenance::watch::IgnoreLag;
+use crate::model::feature_level::{FeatureLevel, LevelState};
 use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
 use crate::model::limits;
@@ -89,6 +90,7 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         network: Arc::new(NullNetwork),
         blocking: BlockingWork::Inline,
         raft_entries_kept: limits::RAFT_ENTRIES_RETAINED,
+        supported_level: FeatureLevel::LATEST,
         start_empty: false,
         scratch: std::env::temp_dir(),
         // Skips confirming the replica ID with other regions.
@@ -140,7 +142,9 @@ pub(crate) async fn start(
     if is_new {
         // Otherwise a single-node region would first query other regions for data to resync.
         let resynced = set_all_synced(cluster.partitions, true);
-        let written = store.write(&[resynced], Durability::Synced);
+        // The writes of a finalization would race with the disk faults that tests inject.
+        let finalized = identity.with_level(LevelState::finalized(ports.supported_level));
+        let written = store.write(&[resynced, finalized.to_write_set()], Durability::Synced);
         written.expect("the store is writable");
     }
     // Boxed, since nearly every test awaits it.

@@ -197,6 +197,13 @@ fn render_node(
 ) {
     page.help("Build information")
         .info("build", label("version", env!("CARGO_PKG_VERSION")));
+    let levels = &handles.peers.levels;
+    page.help("Feature level whose formats this node writes")
+        .gauge("feature_level_active", levels.state().active);
+    page.help("Feature level that this node requires of binaries and peers")
+        .gauge("feature_level_required", levels.state().required);
+    page.help("Highest feature level that this binary supports")
+        .gauge("feature_level_supported", levels.supported);
     render_shared_work(page, &handles.admissions, &handles.counters);
     render_keys(page, &handles.access.rules, &handles.authorizer);
     render_audit(page, handles.audit.as_deref());

@@ -82,6 +82,8 @@ mod telemetry;
 #[cfg(test)]
 pub(crate) mod test_cluster;
 #[cfg(test)]
+mod upgrades_test;
+#[cfg(test)]
 mod uploads_test;
 pub mod verify;
 pub(crate) mod wiring;

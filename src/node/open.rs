@@ -10,7 +10,7 @@ use crate::node::start_error::{StartError, with_component};
 use crate::ports::clock::{Clock, SystemClock};
 use crate::storage::{
     DiskError, Disks, ExpectedIdentity, FileChunks, FileShards, Identity, RocksConfig, RocksStore,
-    bump_incarnation, check_or_create,
+    bump_incarnation, check_format, check_or_create,
 };
 
 /// The subdirectory of the data directory for temporary files.
@@ -54,6 +54,7 @@ pub(super) async fn open_store(
     // identity of a Raft member must not change: its region starts new incarnations through Raft
     // (decision 0046). Opening replays the write-ahead log, which blocks on the disk.
     let opened = tokio::task::spawn_blocking(move || -> Result<OpenedStore, StartError> {
+        check_format(&dir, cipher.clone())?;
         let (store, report) = RocksStore::open_with(&dir, config, cipher.clone())?;
         let mut identity = check_or_create(&store, &dir, &expected)?;
         let is_torn = report.truncated_tail.is_some();

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 
 use crate::config::{ClusterConfig, NodeConfig, RegionConfig};
-use crate::model::ids::{NodeId, RegionId};
+use crate::model::ids::RegionId;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::pauses::{LinkPause, LinkPauses};
 use crate::model::region_list::{NodeAddress, RegionList};
@@ -13,8 +14,9 @@ use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
 use crate::ports::clock::ClusterClock;
 use crate::ports::store::{Durability, Family, Store, WriteSet, commit};
-use crate::storage::Identity;
 use crate::storage::partition::{ReadError, is_synced};
+use crate::storage::{self, Identity};
+use crate::topology::feature_levels::FeatureLevels;
 use crate::topology::peer_node::PeerNode;
 use crate::topology::region_table::{RegionTable, RegionTableParts};
 use crate::wire::keys::meta;
@@ -70,21 +72,37 @@ pub(super) async fn load_regions(
         configured: configured().collect(),
         hubs: cluster.hubs.clone(),
         is_placement: ports.parent.is_some(),
+        start_empty: ports.start_empty,
+        levels: load_levels(identity, ports)?,
         partitions: cluster.partitions,
         heartbeat_interval: cluster.replication.heartbeat_interval,
         clock: Arc::clone(clock),
         database: ports.database(),
     };
-    Ok(Arc::new(RegionTable::new(list, parts)))
+    let table = RegionTable::new(list, parts);
+    if stored.is_none() && can_serve {
+        table.on_first_list();
+    }
+    Ok(Arc::new(table))
+}
+
+fn load_levels(identity: &Identity, ports: &NodePorts) -> Result<Arc<FeatureLevels>, StartError> {
+    if let Some(parent) = &ports.parent {
+        return Ok(Arc::clone(&parent.handles.peers.levels));
+    }
+    // After a configuration reload, the stored identity can have a higher level than `identity`.
+    let stored = storage::read(ports.store.as_ref(), Path::new("of this node"))?;
+    let level = stored.as_ref().unwrap_or(identity).level();
+    Ok(Arc::new(FeatureLevels::new(level, ports.supported_level)))
 }
 
 /// Loads the persisted pause state of the link to each region.
-pub(super) fn stored_pauses(store: &dyn Store, local: NodeId) -> Result<LinkPauses, StartError> {
+pub(super) fn stored_pauses(store: &dyn Store) -> Result<LinkPauses, StartError> {
     let range = meta::paused_links();
     let mut decisions = Vec::new();
     store.scan(Family::Meta, &range.from, &range.to, &mut |key, value| {
         let region = meta::decode_paused_link(key);
-        decisions.push(region.and_then(|region| Ok((region, decode_pause(local, value)?))));
+        decisions.push(region.and_then(|region| Ok((region, decode_pause(value)?))));
         ControlFlow::Continue(())
     })?;
     let decoded: Result<BTreeMap<RegionId, LinkPause>, _> = decisions.into_iter().collect();

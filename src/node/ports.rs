@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::auth::audit::AuditLog;
 use crate::catalog::access::AccessRules;
+use crate::model::feature_level::FeatureLevel;
 use crate::node::placements::{ParentEngine, PlacementStorage};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::chunks::ChunkStore;
@@ -45,6 +46,8 @@ pub struct NodePorts {
     ///
     /// [`limits::RAFT_ENTRIES_RETAINED`]: crate::model::limits::RAFT_ENTRIES_RETAINED
     pub raft_entries_kept: u64,
+    /// The highest feature level that the node supports. Tests lower it to emulate an earlier release.
+    pub supported_level: FeatureLevel,
     /// Lets a region without data start empty, even if other regions are unreachable and may have
     /// data.
     pub start_empty: bool,

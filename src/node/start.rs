@@ -9,6 +9,7 @@ use crate::catalog::access::AccessRules;
 use crate::config::ClusterConfig;
 use crate::coordinator::configuration::Configuration;
 use crate::coordinator::encryption::EncryptionAdmin;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::node::access::access_rules;
@@ -347,6 +348,7 @@ impl NodeResources {
             network: Arc::<QuicNetwork>::clone(&network),
             blocking: BlockingWork::Threads,
             raft_entries_kept: limits::RAFT_ENTRIES_RETAINED,
+            supported_level: FeatureLevel::LATEST,
             start_empty: self.options.start_empty,
             is_replica_id_confirmed: self.is_replica_id_confirmed,
             new_incarnation: self.options.new_incarnation && !self.is_replica_id_confirmed,

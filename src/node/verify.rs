@@ -34,7 +34,7 @@ use crate::storage::partition::{
 };
 use crate::storage::{
     Cipher, DiskError, Disks, FileShards, Identity, IdentityError, PLACEMENTS_DIRECTORY, RocksConfig,
-    RocksStore, VerifiedChunks, read, verify_chunks,
+    RocksStore, VerifiedChunks, check_format, read, verify_chunks,
 };
 use crate::wire::codec::DecodeError;
 use crate::wire::idempotency::{decode_record, decode_tally};
@@ -109,6 +109,7 @@ pub fn verify(
     if !dir.join("db").is_dir() {
         return Err(VerifyError::Missing(dir.to_owned()));
     }
+    check_format(dir, cipher.clone())?;
     let (store, opened) = RocksStore::open_with(dir, RocksConfig::default(), cipher.clone())?;
     let store: Arc<dyn Store> = Arc::new(store);
     let identity = read(store.as_ref(), dir)?.ok_or_else(|| VerifyError::NoIdentity(dir.to_owned()))?;

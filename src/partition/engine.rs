@@ -240,7 +240,8 @@ impl PartitionEngine {
         let (store, partition) = (Arc::clone(&self.services.database.store), self.partition);
         let store = store.as_ref();
         let rows = StoredRows { store, partition };
-        let mut builder = EntryBuilder::new(self.state.clone(), &rows);
+        let level = self.services.peers.levels.active();
+        let mut builder = EntryBuilder::new(self.state.clone(), &rows).at_level(level);
         populate(self, &mut builder)?;
         self.finish(builder, now)
     }

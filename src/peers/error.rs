@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{ClusterName, NodeId, RegionId};
 use crate::model::limits;
 use crate::ports::link::{CloseCode, Connection, LinkError};
+use crate::topology::feature_levels::LevelError;
 use crate::wire::codec::DecodeError;
-use crate::wire::messages::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 
 /// Timeout for each message of the handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,6 +25,8 @@ pub(crate) enum ConnectionError {
     Link(#[from] LinkError),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
+    #[error(transparent)]
+    Level(#[from] LevelError),
     #[error("protocol violation: {0}")]
     Decode(#[from] DecodeError),
     #[error("protocol violation: expected {expected}, got {got}")]
@@ -72,7 +75,9 @@ impl ConnectionError {
     /// Returns the close code to send to the peer.
     pub(super) fn close_code(&self) -> CloseCode {
         match self {
-            Self::Handshake(_) | Self::LocalFenced | Self::RegionsChanged => CloseCode::Rejected,
+            Self::Handshake(_) | Self::Level(_) | Self::LocalFenced | Self::RegionsChanged => {
+                CloseCode::Rejected
+            }
             Self::Fenced(_) => CloseCode::Fenced,
             Self::Paused(_) => CloseCode::Paused,
             Self::Decode(_)
@@ -143,12 +148,30 @@ pub(crate) enum HandshakeError {
         certified: String,
     },
     #[error(
-        "{node} supports protocol versions {min} to {max}, but this node supports {} to {}: \
-         upgrade the older node",
-        PROTOCOL_VERSION_MIN,
-        PROTOCOL_VERSION
+        "{node} supports feature levels up to {supported}, but {peer} requires level {required}: \
+         upgrade {node}"
     )]
-    Protocol { node: NodeId, min: u16, max: u16 },
+    Outdated {
+        node: NodeId,
+        supported: FeatureLevel,
+        peer: NodeId,
+        required: FeatureLevel,
+    },
+    #[error(
+        "{node} is at feature level {level}, which {peer} no longer supports: upgrade one release \
+         at a time, and finalize each upgrade"
+    )]
+    SkippedRelease {
+        node: NodeId,
+        level: FeatureLevel,
+        peer: NodeId,
+    },
+    #[error(
+        "{node} has a higher feature level than {peer}, but an older region list: if {node} was \
+         created with an outdated regions.toml, export its new data and restart it with an empty \
+         data directory"
+    )]
+    FinalizedAlone { node: NodeId, peer: NodeId },
     #[error(
         "{node} has {remote} partitions, but this node has {local}: `partitions` must be the \
          same in all regions and can never change"

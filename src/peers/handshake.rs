@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use tokio::time::timeout;
 
-use crate::model::region_list::{Comparison, RegionList};
+use crate::model::feature_level::{FeatureLevel, LevelState};
+use crate::model::region_list::{Comparison, Epoch, RegionList};
 use crate::peers::error::{ConnectionError, HANDSHAKE_TIMEOUT, HandshakeError};
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::link::{Connection, DialTarget, PeerIdentity, Stream};
+use crate::topology::feature_levels::Release;
 use crate::topology::peer_node::PeerNode;
 use crate::topology::region_table::RegionTable;
-use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use crate::wire::messages::{Introduction, Message};
 
 /// This node's side of every handshake.
 pub(crate) struct Handshaker {
@@ -23,12 +25,14 @@ pub(crate) struct Handshaker {
 }
 
 impl Handshaker {
-    /// Returns this node's introduction with its current region list.
+    /// Returns this node's introduction with its current region list and feature level.
     pub(super) fn introduction(&self) -> Introduction {
-        Introduction {
-            regions: self.regions.as_ref().map(|table| Arc::clone(table.peers.list())),
-            ..self.local.clone()
+        let mut introduction = self.local.clone();
+        if let Some(table) = &self.regions {
+            introduction.protocol_min = table.peers.levels.state().required.protocol_version();
+            introduction.regions = Some(Arc::clone(table.peers.list()));
         }
+        introduction
     }
 
     /// Performs the handshake on an outbound connection. Returns the control stream and the peer's
@@ -42,6 +46,7 @@ impl Handshaker {
         match response.map_err(|_| ConnectionError::TimedOut("welcome"))?? {
             Message::Welcome(remote) => {
                 self.admit(&remote, connection.peer())?;
+                self.adopt_level(&remote).await?;
                 Ok((control, remote))
             }
             Message::Regions(list) => {
@@ -89,12 +94,72 @@ impl Handshaker {
             let _ = timeout(HANDSHAKE_TIMEOUT, connection.closed()).await;
         }
         admitted?;
+        self.adopt_level(&remote).await?;
         Ok((control, remote))
     }
 
     fn admit(&self, remote: &Introduction, certificate: &PeerIdentity) -> Result<(), HandshakeError> {
         check(&self.local, remote, certificate)?;
+        let compatible = check_levels(&self.introduction(), remote);
+        if let Some(table) = &self.regions {
+            // An evicted region must receive the region list even if it has missed an upgrade.
+            // Otherwise, it would keep accepting writes.
+            let list = table.peers.list();
+            if compatible.is_err()
+                && list.state(&remote.region).is_some()
+                && let Some(reason) = list.exclusion(&remote.region)
+            {
+                return Err(HandshakeError::Membership(reason));
+            }
+            // A wiped node whose file lists no other region creates and finalizes a cluster of its
+            // own (decision 0064). Its level must not spread to the real cluster.
+            let is_behind = list.epoch() == Epoch::FIRST
+                && remote
+                    .regions
+                    .as_ref()
+                    .is_some_and(|other| other.epoch() > Epoch::FIRST);
+            if compatible.is_ok() && is_behind && table.peers.levels.state().active > remote.required_level()
+            {
+                return Err(HandshakeError::FinalizedAlone {
+                    node: self.local.node,
+                    peer: remote.node,
+                });
+            }
+        }
+        compatible?;
         self.check_membership(PeerNode::from(certificate), remote.regions.as_ref())
+    }
+
+    /// Records an admitted peer's release and requires the peer's feature level. A new or restored
+    /// data directory is thereby closed to older binaries before it receives any newer format.
+    async fn adopt_level(&self, remote: &Introduction) -> Result<(), ConnectionError> {
+        let Some(table) = &self.regions else { return Ok(()) };
+        let (region, node) = (remote.region, remote.node);
+        let release = Release {
+            version: remote.software.clone(),
+            supported: remote.supported_level(),
+        };
+        table
+            .peers
+            .levels
+            .record_release(PeerNode { region, node }, release);
+        // A peer with a provisional list has the default level of its binary. A peer that still has
+        // the first list may have finalized alone, in which case it closes this connection.
+        let trusted = table
+            .peers
+            .list()
+            .epoch()
+            .clamp(Epoch::FIRST, Epoch::FIRST.next());
+        if remote
+            .regions
+            .as_ref()
+            .is_some_and(|list| list.epoch() >= trusted)
+        {
+            table
+                .raise_level(LevelState::requiring(remote.required_level()))
+                .await?;
+        }
+        Ok(())
     }
 
     /// Adopts the peer's region list if it is newer, then checks that both nodes are members.
@@ -179,10 +244,6 @@ fn check(
             certified,
         });
     }
-    let (min, max) = (remote.protocol_min, remote.protocol_max);
-    if min > PROTOCOL_VERSION || max < PROTOCOL_VERSION_MIN {
-        return Err(HandshakeError::Protocol { node, min, max });
-    }
     if remote.partitions != local.partitions {
         let (remote, local) = (remote.partitions.get(), local.partitions.get());
         return Err(HandshakeError::Partitions { node, remote, local });
@@ -193,11 +254,36 @@ fn check(
     Ok(())
 }
 
+/// Checks that each node supports the feature level that the other node requires.
+fn check_levels(local: &Introduction, remote: &Introduction) -> Result<(), HandshakeError> {
+    for (node, peer) in [(local, remote), (remote, local)] {
+        let (supported, required) = (node.supported_level(), peer.required_level());
+        if supported < required {
+            return Err(HandshakeError::Outdated {
+                node: node.node,
+                supported,
+                peer: peer.node,
+                required,
+            });
+        }
+    }
+    let level = remote.required_level();
+    if level < FeatureLevel::OLDEST {
+        return Err(HandshakeError::SkippedRelease {
+            node: remote.node,
+            level,
+            peer: local.node,
+        });
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::model::ids::PartitionCount;
     use crate::peers::kit_test::introduction;
+    use crate::wire::messages::PROTOCOL_VERSION;
 
     /// Returns the reason, if any, that `eu-1` rejects a peer modified by `change`.
     fn rejection(change: impl FnOnce(&mut Introduction, &mut PeerIdentity)) -> Option<String> {
@@ -227,7 +313,7 @@ mod tests {
     fn configured_node_is_accepted() {
         assert_eq!(rejection(|_, _| {}), None);
         assert_eq!(
-            rejection(|remote, _| remote.protocol_max = PROTOCOL_VERSION_MIN),
+            rejection(|remote, _| remote.protocol_max = PROTOCOL_VERSION + 1),
             None
         );
     }
@@ -251,9 +337,13 @@ mod tests {
             ),
             (
                 rejection(|remote, _| remote.protocol_min = PROTOCOL_VERSION + 1),
-                "upgrade",
+                "upgrade eu-1",
             ),
-            (rejection(|remote, _| remote.protocol_max = 3), "upgrade"),
+            (rejection(|remote, _| remote.protocol_max = 3), "upgrade eu-2"),
+            (
+                rejection(|remote, _| remote.protocol_min = 3),
+                "one release at a time",
+            ),
             (
                 rejection(|remote, _| remote.node = "eu-3".parse().unwrap()),
                 "eu-2 claims to be dev/eu/eu-3, but its certificate is for dev/eu/eu-2",

@@ -11,6 +11,7 @@
 //! - `query::send_request`: a query with a potentially large response, on a dedicated stream.
 //! - `fetch_rows`, `serve_rows`: partition digests and rows, for anti-entropy and resync.
 //! - `region_lists`: the region list, which every connection keeps up to date.
+//! - `levels`: the feature level, during the finalization of an upgrade.
 //! - `tunnel`: connections that pass through hubs.
 //! - `placements`: connections between the engines of a placement.
 //! - `streams::open`: a stream for anything else, such as commits.
@@ -25,6 +26,7 @@ pub(crate) mod error;
 pub(crate) mod fencing;
 pub(crate) mod fetch_rows;
 mod handshake;
+pub(crate) mod levels;
 mod local_peers;
 pub(crate) mod placements;
 pub(crate) mod query;

@@ -16,7 +16,7 @@ use crate::peers::handshake::Handshaker;
 use crate::peers::placements::PlacementListeners;
 use crate::peers::responses::Responder;
 use crate::peers::tunnel::Tunnels;
-use crate::peers::{PeerService, region_lists};
+use crate::peers::{PeerService, levels, region_lists};
 use crate::ports::error_chain;
 use crate::ports::link::{CloseCode, Connection, LinkError, Network, Stream};
 use crate::supervision::{Activity, Failure};
@@ -177,6 +177,10 @@ async fn serve_stream(
         (Message::Regions(list), Some((table, _))) => {
             let (region, node) = (remote.region, remote.node);
             region_lists::respond(&table, PeerNode { region, node }, &list, stream).await;
+            Ok(())
+        }
+        (Message::Level(level), Some((table, _))) => {
+            levels::respond(&table, level, stream).await;
             Ok(())
         }
         (Message::Placement(id), Some((_, placements))) => {

@@ -14,6 +14,7 @@ use crate::ports::store::Store;
 use crate::replication::region_survey::RegionSurvey;
 use crate::storage::{Database, bump_incarnation};
 use crate::supervision::{Failure, external};
+use crate::topology::feature_levels::FeatureLevels;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
@@ -23,6 +24,7 @@ pub(crate) struct ReplicaIdCheck {
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) database: Database,
+    pub(crate) levels: Arc<FeatureLevels>,
     pub(crate) local_replica: Arc<LocalReplica>,
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) handles: Arc<[PartitionHandle]>,
@@ -57,7 +59,9 @@ impl ReplicaIdCheck {
                 let now = self.clock.now();
                 let after =
                     after.skip_if_ahead_of(Incarnation::starting_at(now, None), self.identity.boot_id);
+                let lock = self.levels.lock_identity().await;
                 let bump = move |store: &dyn Store| {
+                    let _lock = lock;
                     bump_incarnation(store, Path::new("of this node"), now, Some(after))
                 };
                 let identity = self.database.run(bump).await?.map_err(|error| {

@@ -7,20 +7,22 @@
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::feature_level::{FeatureLevel, LevelState};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{ClusterName, Incarnation, NodeId, PartitionCount, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
+use crate::storage::cipher::Cipher;
+use crate::storage::rocks_open;
 
-/// The only data directory format that this version reads and writes.
-///
-/// Format 1 spread namespace configurations over all partitions. In format 2, rows did not record
-/// their type. In format 3, chunk addresses had no scope. Format 4 had one Raft group per
-/// partition.
-pub const FORMAT_VERSION: u32 = 10;
+/// The newest data directory format that this version reads.
+pub const FORMAT_VERSION: u32 = FeatureLevel::LATEST.directory_format();
+/// The oldest readable format, which is also the format of a new directory.
+const FORMAT_VERSION_MIN: u32 = FeatureLevel::OLDEST.directory_format();
 
 /// Key of the identity in the `meta` family. All other keys start with a different byte.
 pub const IDENTITY_KEY: &[u8] = b"\x01identity";
@@ -29,7 +31,7 @@ pub const IDENTITY_KEY: &[u8] = b"\x01identity";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
-    /// Format version of all other data in the directory.
+    /// The format of the required feature level. The directory may also contain older formats.
     pub format_version: u32,
     pub cluster: ClusterName,
     pub region: RegionId,
@@ -38,6 +40,36 @@ pub struct Identity {
     pub partitions: PartitionCount,
     /// The incarnation that the region uses for writes originating from this data directory.
     pub incarnation: Incarnation,
+    /// The active feature level. Absent until the first finalization.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<FeatureLevel>,
+}
+
+impl Identity {
+    #[must_use]
+    pub fn level(&self) -> LevelState {
+        LevelState {
+            required: FeatureLevel::from_directory_format(self.format_version),
+            active: self.feature_level.unwrap_or(FeatureLevel::OLDEST),
+        }
+    }
+
+    #[must_use]
+    pub fn with_level(self, level: LevelState) -> Self {
+        Self {
+            format_version: level.required.directory_format(),
+            feature_level: Some(level.active),
+            ..self
+        }
+    }
+
+    /// Returns the write that stores this identity.
+    #[must_use]
+    pub fn to_write_set(self) -> WriteSet {
+        let mut set = WriteSet::new();
+        set.put(Family::Meta, IDENTITY_KEY, &encode(&self));
+        set
+    }
 }
 
 /// The identity that the configuration requires of the data directory.
@@ -85,7 +117,8 @@ pub enum IdentityError {
     /// The directory was written by a newer version of Atoll.
     #[error(
         "the data directory {dir} has format {found}, but this version of atoll reads formats up \
-         to {supported}; use the version of atoll that wrote it, or a newer one"
+         to {supported}; a finalized upgrade cannot be reverted: use the version of atoll that \
+         wrote the directory, or a newer one"
     )]
     Newer {
         dir: PathBuf,
@@ -97,7 +130,7 @@ pub enum IdentityError {
     /// The directory has an older format whose records this version would misinterpret.
     #[error(
         "the data directory {dir} has format {found}, but this version of atoll reads only \
-         format {supported}, which stores records differently; use the version of atoll that \
+         format {supported} and later; use the version of atoll that \
          wrote it, or start with empty data directories in all regions and reload the data"
     )]
     Older {
@@ -152,7 +185,8 @@ pub fn check_or_create(
         return Err(IdentityError::Missing { dir: dir.to_owned() });
     }
     let identity = Identity {
-        format_version: FORMAT_VERSION,
+        format_version: FORMAT_VERSION_MIN,
+        feature_level: None,
         cluster: expected.cluster,
         region: expected.region,
         node: expected.node,
@@ -165,6 +199,17 @@ pub fn check_or_create(
     };
     write(store, dir, &identity)?;
     Ok(identity)
+}
+
+/// Checks the format of a data directory without modifying any file. Opening the database for
+/// writing would replay its log and rewrite its manifest.
+///
+/// # Errors
+/// [`IdentityError::Newer`], [`IdentityError::Older`] or [`IdentityError::Unreadable`]. A database
+/// that cannot be read passes the check, because opening it reports the cause.
+pub fn check_format(dir: &Path, cipher: Option<Arc<Cipher>>) -> Result<(), IdentityError> {
+    let stored = rocks_open::peek(dir, cipher, Family::Meta, IDENTITY_KEY);
+    stored.map_or(Ok(()), |bytes| decode(dir, &bytes).map(drop))
 }
 
 /// Returns the stored identity, or `None` if the directory has no identity.
@@ -251,21 +296,19 @@ pub(crate) fn decode(dir: &Path, bytes: &[u8]) -> Result<Identity, IdentityError
             supported: FORMAT_VERSION,
         });
     }
-    if header.format_version < u64::from(FORMAT_VERSION) {
+    if header.format_version < u64::from(FORMAT_VERSION_MIN) {
         return Err(IdentityError::Older {
             dir: dir.to_owned(),
             found: header.format_version,
-            supported: FORMAT_VERSION,
+            supported: FORMAT_VERSION_MIN,
         });
     }
     serde_json::from_slice(bytes).map_err(unreadable)
 }
 
 fn write(store: &dyn Store, dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
-    let mut set = WriteSet::new();
-    set.put(Family::Meta, IDENTITY_KEY, &encode(identity));
     store
-        .write(&[set], Durability::Synced)
+        .write(&[identity.to_write_set()], Durability::Synced)
         .map_err(|source| store_error(dir, source))
 }
 

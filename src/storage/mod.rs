@@ -59,7 +59,7 @@ pub use committer::{CommitObserver, CommitReport, CommitterThread};
 pub use database::Database;
 pub use disks::{DiskError, Disks, PLACEMENTS_DIRECTORY};
 pub use identity::{
-    ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation,
+    ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation, check_format,
     check_or_create, read,
 };
 #[cfg(feature = "testing")]

@@ -6,12 +6,17 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use bytes::Bytes;
 use rocksdb::{ColumnFamily, DB};
 
+use super::cipher::Cipher;
 use super::disk_reserve::DiskReserve;
+use super::rocks_codec::Codec;
+use super::rocks_encryption::is_encrypted;
 use super::rocks_errors;
-use super::rocks_options::Resources;
+use super::rocks_options::{Resources, RocksConfig};
 use super::wal_tail::{self, TruncatedTail, WalTail};
 use crate::ports::store::{Family, StoreError};
 
@@ -130,6 +135,28 @@ pub(super) fn open_read_only(dir: &Path, resources: &Resources) -> Result<DB, ro
     let options = resources.database();
     let families = resources.families(&DB::list_cf(&options, &database)?);
     DB::open_cf_descriptors_read_only(&options, &database, families, false)
+}
+
+/// Reads one value from a closed database without writing to disk. Returns `None` on any failure.
+pub(super) fn peek(dir: &Path, cipher: Option<Arc<Cipher>>, family: Family, key: &[u8]) -> Option<Bytes> {
+    let database = database_dir(dir);
+    if !database.join("CURRENT").exists() {
+        return None;
+    }
+    let cipher = cipher.filter(|_| is_encrypted(dir));
+    let resources = Resources::new(
+        RocksConfig::default(),
+        Codec {
+            dir: dir.into(),
+            cipher,
+        },
+    );
+    // Other releases may have different families, and replaying the log for them would be slow.
+    let mut families = resources.families(&[]);
+    families.retain(|found| [family.name(), "default"].contains(&found.name()));
+    let db = DB::open_cf_descriptors_read_only(&resources.database(), &database, families, false).ok()?;
+    let stored = db.get_cf(handle(&db, family), resources.codec.encode_key(family, key));
+    resources.codec.decode_read(family, key, stored).ok()?
 }
 
 /// Estimates the bytes that a reopen may write: the WAL contents flushed to tables, plus new log

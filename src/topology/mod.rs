@@ -5,6 +5,7 @@
 //! await.
 
 pub(crate) mod counterparts;
+pub mod feature_levels;
 pub mod fenced_nodes;
 pub mod group_table;
 pub mod identity;

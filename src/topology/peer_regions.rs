@@ -12,6 +12,7 @@ use crate::model::region_list::{Epoch, MemberState, RegionList, Secondary};
 use crate::model::stability::AppliedReport;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Connection;
+use crate::topology::feature_levels::FeatureLevels;
 use crate::topology::link::Link;
 use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_region::PeerRegion;
@@ -99,12 +100,18 @@ pub struct PeerRegions {
     pub acknowledged: Notify,
     pub routing: Routing,
     pub takeover: Takeover,
+    pub levels: Arc<FeatureLevels>,
     /// In a placement engine, the global engine's regions, which determine the roles.
     global: OnceLock<Arc<PeerRegions>>,
 }
 
 impl PeerRegions {
-    pub(crate) fn new(first: PeerEpoch, heartbeat_interval: Duration, clock: Arc<ClusterClock>) -> Self {
+    pub(crate) fn new(
+        first: PeerEpoch,
+        heartbeat_interval: Duration,
+        clock: Arc<ClusterClock>,
+        levels: Arc<FeatureLevels>,
+    ) -> Self {
         let timeout = heartbeat_interval * MISSED_HEARTBEATS_MAX;
         Self {
             advanced: Signal::default(),
@@ -114,6 +121,7 @@ impl PeerRegions {
             acknowledged: Notify::new(),
             routing: Routing::default(),
             takeover: Takeover::default(),
+            levels,
             global: OnceLock::new(),
         }
     }
@@ -126,12 +134,18 @@ impl PeerRegions {
         heartbeat_interval: Duration,
         clock: Arc<ClusterClock>,
     ) -> Self {
+        use crate::model::feature_level::{FeatureLevel, LevelState};
+
         let ids = regions.iter().map(|peer| peer.region()).chain([local]);
         let list = RegionList::provisional(ids.map(|id| (id, Vec::new()))).recorded();
         Self::new(
             PeerEpoch::new(local, Arc::new(list), regions),
             heartbeat_interval,
             clock,
+            Arc::new(FeatureLevels::new(
+                LevelState::finalized(FeatureLevel::LATEST),
+                FeatureLevel::LATEST,
+            )),
         )
     }
 

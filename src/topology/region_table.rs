@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::model::feature_level::LevelState;
 use crate::model::hubs::HubLayout;
 use crate::model::ids::{PartitionCount, RegionId};
 use crate::model::mutation::{self, Mutation};
@@ -16,10 +17,12 @@ use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::DialTarget;
 use crate::ports::store::{Durability, Family, StoreError, WriteSet};
 use crate::storage::Database;
+use crate::topology::feature_levels::{FeatureLevels, LevelError};
 use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_region::{LinkSettings, PeerRegion};
 use crate::topology::peer_regions::{PeerEpoch, PeerRegions};
 use crate::wire::keys::meta;
+use crate::wire::messages::LevelReport;
 use crate::wire::pauses::decode_pause;
 use crate::wire::region_list::encode_region_list;
 use crate::wire::values::decode_partition_state;
@@ -32,6 +35,9 @@ pub(crate) struct RegionTableParts {
     pub(crate) hubs: HubLayout,
     /// Whether the list belongs to a placement's engine, which has only some configured regions.
     pub(crate) is_placement: bool,
+    /// Whether `--start-empty` lets the node record a first list without the other regions.
+    pub(crate) start_empty: bool,
+    pub(crate) levels: Arc<FeatureLevels>,
     pub(crate) partitions: PartitionCount,
     pub(crate) heartbeat_interval: Duration,
     pub(crate) clock: Arc<ClusterClock>,
@@ -54,7 +60,12 @@ impl RegionTable {
         parts.warn_if_different(&list);
         let durable_epoch = AtomicU32::new(list.epoch().0);
         let first = parts.link(Arc::new(list), None);
-        let mut peers = PeerRegions::new(first, parts.heartbeat_interval, Arc::clone(&parts.clock));
+        let mut peers = PeerRegions::new(
+            first,
+            parts.heartbeat_interval,
+            Arc::clone(&parts.clock),
+            Arc::clone(&parts.levels),
+        );
         peers.routing.layout = parts.hubs.clone();
         Self {
             peers: Arc::new(peers),
@@ -67,6 +78,34 @@ impl RegionTable {
     /// Returns the nodes that `regions.toml` lists for `region`.
     pub(crate) fn configured_nodes(&self, region: &RegionId) -> Option<&[NodeAddress]> {
         self.parts.configured.get(region).map(Vec::as_slice)
+    }
+
+    /// Durably merges `level` into the node's feature level. Does nothing in a placement's engine,
+    /// which follows the level of the global engine.
+    pub(crate) async fn raise_level(&self, level: LevelState) -> Result<(), LevelError> {
+        match self.parts.is_placement {
+            true => Ok(()),
+            false => self.parts.levels.raise(&self.parts.database, level).await,
+        }
+    }
+
+    pub(crate) fn level_report(&self) -> LevelReport {
+        let nodes = self
+            .configured_nodes(&self.parts.local.region)
+            .unwrap_or_default();
+        LevelReport {
+            state: self.parts.levels.state(),
+            epoch: self.peers.list().epoch(),
+            nodes: nodes.iter().map(|node| node.node).collect(),
+        }
+    }
+
+    /// Requests automatic finalization after this node has recorded a first list. With
+    /// `--start-empty`, the node may belong to an existing cluster, so nothing is requested.
+    pub(crate) fn on_first_list(&self) {
+        if !self.parts.is_placement && !self.parts.start_empty {
+            self.parts.levels.set_new_cluster(true);
+        }
     }
 
     /// Adopts a list received from a peer if it is newer. Lists from fenced regions and unknown
@@ -169,10 +208,7 @@ impl RegionTableParts {
             .database
             .store
             .get(Family::Meta, &meta::paused_link(&entry.id));
-        let pause = pause
-            .ok()
-            .flatten()
-            .and_then(|bytes| decode_pause(self.local.node, &bytes).ok());
+        let pause = pause.ok().flatten().and_then(|bytes| decode_pause(&bytes).ok());
         let settings = LinkSettings {
             partitions: self.partitions,
             heartbeat_ms: u64::try_from(self.heartbeat_interval.as_millis()).unwrap_or(u64::MAX),

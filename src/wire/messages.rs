@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::consensus::{BootstrapResponse, MemberId};
 use crate::model::digest::LeafId;
+use crate::model::feature_level::{FeatureLevel, LevelState};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::hubs::routes::{Announcement, PeerNode};
 use crate::model::ids::{
@@ -18,7 +19,7 @@ use crate::model::ids::{
 };
 use crate::model::partition_set::PartitionSet;
 use crate::model::placement::PlacementId;
-use crate::model::region_list::RegionList;
+use crate::model::region_list::{Epoch, RegionList};
 use crate::model::repair::RowSelection;
 use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::trace::TraceContext;
@@ -28,10 +29,7 @@ use crate::wire::heartbeat::{Acknowledgement, NodeHeartbeat};
 use crate::wire::snapshot::SnapshotId;
 
 /// The newest supported protocol version.
-pub const PROTOCOL_VERSION: u16 = 14;
-/// The oldest supported protocol version. A peer is never sent messages that are newer than the
-/// version it supports.
-pub const PROTOCOL_VERSION_MIN: u16 = 14;
+pub const PROTOCOL_VERSION: u16 = FeatureLevel::LATEST.protocol_version();
 /// Links a commit to the trace contexts of the requests that produced it. The commit is identified
 /// by its partition and the dot (replica ID and sequence number) of its last change.
 pub type TracedCommit = (PartitionId, Dot, Vec<TraceContext>);
@@ -46,7 +44,8 @@ pub const ENVELOPE_BYTES_MAX: usize = 32;
 /// its certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
-    /// The oldest supported protocol version.
+    /// The protocol version of the node's required feature level. This field and `protocol_max`
+    /// must remain the first two fields in all releases.
     pub protocol_min: u16,
     /// The newest supported protocol version.
     pub protocol_max: u16,
@@ -71,6 +70,18 @@ pub struct Introduction {
 }
 
 impl Introduction {
+    /// Returns the feature level that the node requires of its peers.
+    #[must_use]
+    pub fn required_level(&self) -> FeatureLevel {
+        FeatureLevel::from_protocol_version(self.protocol_min)
+    }
+
+    /// Returns the highest feature level that the node's binary supports.
+    #[must_use]
+    pub fn supported_level(&self) -> FeatureLevel {
+        FeatureLevel::from_protocol_version(self.protocol_max)
+    }
+
     /// Returns the node's identity in its region's Raft groups.
     #[must_use]
     pub fn member(&self) -> MemberId {
@@ -227,6 +238,16 @@ pub struct AppliedReport {
     pub missing: PartitionSet,
 }
 
+/// A node's durable feature level, and its view of the cluster's members.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LevelReport {
+    pub state: LevelState,
+    /// Epoch of the node's region list.
+    pub epoch: Epoch,
+    /// The nodes that the sender's `regions.toml` lists for the sender's region.
+    pub nodes: Vec<NodeId>,
+}
+
 /// A message of the peer protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
@@ -366,6 +387,11 @@ pub enum Message {
     PlacementReady(bool),
     /// An encrypted [`ProxiedRequest`](crate::wire::relay::ProxiedRequest), on its own stream.
     Proxy(Bytes),
+    /// The sender's feature level, which the receiver merges into its own. Sent on its own request
+    /// stream, and only to a peer that supports feature level 2.
+    Level(LevelState),
+    /// Response to `Level`.
+    LevelReport(LevelReport),
 }
 
 impl Message {
@@ -380,7 +406,8 @@ impl Message {
     /// # Errors
     /// [`DecodeError`] if the frame is malformed.
     pub fn decode(frame: &[u8]) -> Result<Self, DecodeError> {
-        let message = codec::decode_versioned("a frame", FRAME_FORMAT, frame)?;
+        let message = codec::decode_versioned("a frame", FRAME_FORMAT, frame)
+            .map_err(|error| newer_introduction(frame).unwrap_or(error))?;
         match &message {
             Self::Bootstrap(response) if !response.state.is_valid() => {
                 Err(DecodeError::new("a frame", "its bootstrap record is not valid"))
@@ -401,6 +428,16 @@ impl Message {
     pub fn name(&self) -> &'static str {
         self.into()
     }
+}
+
+/// Explains why a frame is undecodable if it is a `Hello` or `Welcome` of an unsupported level.
+fn newer_introduction(frame: &[u8]) -> Option<DecodeError> {
+    let [FRAME_FORMAT, 0 | 1, fields @ ..] = frame else {
+        return None;
+    };
+    let required = FeatureLevel::from_protocol_version(codec::decode_prefix("a frame", fields).ok()?.0);
+    let detail = format!("it requires feature level {required}: upgrade the node that reports this error");
+    (required > FeatureLevel::LATEST).then(|| DecodeError::new("the peer's handshake", detail))
 }
 
 #[cfg(test)]

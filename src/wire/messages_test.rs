@@ -74,3 +74,10 @@ fn largest_body_and_envelope_fit_in_a_frame() {
     };
     assert!(responses(2) - responses(1) <= limits::CALL_RESPONSE_BYTES_MAX + ENVELOPE_BYTES_MAX);
 }
+
+#[test]
+fn handshake_of_a_later_release_is_explained() {
+    let hello = (0_u8, FeatureLevel(40).protocol_version(), "unknown fields");
+    let error = Message::decode(&codec::encode_versioned(FRAME_FORMAT, &hello)).unwrap_err();
+    assert!(error.detail.contains("requires feature level 40"), "{error}");
+}

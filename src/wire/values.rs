@@ -2,9 +2,11 @@
 //! log entries. Each has its own format number.
 
 use bytes::Bytes;
+use crc_fast::CrcAlgorithm;
 use serde::{Deserialize, Serialize};
 
 use crate::model::change::{Change, Commit, EncodedCommit};
+use crate::model::feature_level::FeatureLevel;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{ReplicaId, Seq};
 use crate::model::lineage::Lineage;
@@ -21,6 +23,8 @@ const ROW_FORMAT: u8 = 1;
 const SUMMARY_FORMAT: u8 = 1;
 const USAGE_FORMAT: u8 = 1;
 const COMMIT_FORMAT: u8 = 1;
+/// A commit followed by the CRC-32C of all preceding bytes.
+const CHECKED_COMMIT_FORMAT: u8 = 2;
 const PARTITION_STATE_FORMAT: u8 = 3;
 const LINEAGE_FORMAT: u8 = 1;
 const CONFLICT_LOG_FORMAT: u8 = 1;
@@ -29,7 +33,10 @@ const TYPED_CONFLICT_LOG_FORMAT: u8 = 2;
 const LOST_OBJECT_FORMAT: u8 = 1;
 const UNUSED_FORMAT: u8 = 1;
 
-/// Encodes a row. The digest hashes these bytes, so equal rows must encode identically.
+/// Encodes a row in its canonical form, which digests hash.
+///
+/// The bytes must depend only on the row, never on the release or the feature level. A later format
+/// may therefore be used only for rows that earlier formats cannot represent (decision 0094).
 #[must_use]
 pub fn encode_row(row: &Row) -> Vec<u8> {
     codec::encode_versioned(ROW_FORMAT, row)
@@ -94,19 +101,31 @@ pub fn decode_unused_since(bytes: &[u8]) -> Result<WallTime, DecodeError> {
     codec::decode_versioned("a chunk's unused-since time", UNUSED_FORMAT, bytes)
 }
 
-/// Encodes a commit. The log and the wire use the same format, so shipping needs no re-encoding.
+/// Encodes a commit without a checksum. Nodes use [`EncodedCommit::new`] to select the format.
 #[must_use]
 pub fn encode_commit(commit: &Commit) -> Vec<u8> {
     codec::encode_versioned(COMMIT_FORMAT, commit)
 }
 
-/// Decodes and validates the output of [`encode_commit`], which may come from an untrusted peer.
+fn commit_checksum(bytes: &[u8]) -> [u8; 4] {
+    (crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes) as u32).to_le_bytes()
+}
+
+/// Decodes and validates a commit of any supported format, which may come from an untrusted peer.
 ///
 /// # Errors
 /// [`DecodeError`] if the commit is malformed or inconsistent.
 pub fn decode_commit(bytes: &[u8]) -> Result<Commit, DecodeError> {
-    let commit: Commit = codec::decode_versioned("a commit", COMMIT_FORMAT, bytes)?;
     let error = |detail: &str| Err(DecodeError::new("a commit", detail));
+    let commit: Commit = match bytes.split_last_chunk() {
+        Some((checked @ [CHECKED_COMMIT_FORMAT, body @ ..], checksum)) => {
+            if *checksum != commit_checksum(checked) {
+                return error("its checksum does not match");
+            }
+            codec::decode("a commit", body)?
+        }
+        _ => codec::decode_versioned("a commit", COMMIT_FORMAT, bytes)?,
+    };
     if commit.changes.is_empty() {
         return error("it has no changes");
     }
@@ -137,12 +156,25 @@ pub fn decode_commit(bytes: &[u8]) -> Result<Commit, DecodeError> {
     Ok(commit)
 }
 
+impl EncodedCommit {
+    /// Encodes a commit in the format of `level`. Logs, peers and backups store these bytes
+    /// unchanged, so the checksum protects a commit from its origin to every reader.
+    #[must_use]
+    pub fn new(commit: Commit, level: FeatureLevel) -> Self {
+        let mut bytes = encode_commit(&commit);
+        if level >= FeatureLevel::COMMIT_CHECKSUMS {
+            bytes[0] = CHECKED_COMMIT_FORMAT;
+            bytes.extend(commit_checksum(&bytes));
+        }
+        let bytes = bytes.into();
+        Self { commit, bytes }
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
 impl From<Commit> for EncodedCommit {
     fn from(commit: Commit) -> Self {
-        Self {
-            bytes: encode_commit(&commit).into(),
-            commit,
-        }
+        Self::new(commit, FeatureLevel::INITIAL)
     }
 }
 
@@ -184,13 +216,13 @@ impl CommitHeader {
     }
 }
 
-/// Decodes only the header of a commit.
+/// Decodes only the header of a commit, without verifying the checksum.
 ///
 /// # Errors
 /// [`DecodeError`] if the header is malformed.
 pub fn peek_commit(bytes: &[u8]) -> Result<CommitHeader, DecodeError> {
     match bytes.split_first() {
-        Some((&COMMIT_FORMAT, rest)) => {
+        Some((&(COMMIT_FORMAT | CHECKED_COMMIT_FORMAT), rest)) => {
             let (header, _) = codec::decode_prefix::<CommitHeader>("a commit", rest)?;
             // Repeat the check from `decode_commit`, because `CommitHeader::last` relies on it even
             // if the stored bytes are corrupt.

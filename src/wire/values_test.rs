@@ -96,3 +96,15 @@ fn invalid_commits_are_rejected() {
         (u64::MAX - 1, Hlc(u64::MAX - 1))
     );
 }
+
+#[test]
+fn checksum_detects_every_flipped_bit_of_a_commit() {
+    let bytes = EncodedCommit::new(commit(), FeatureLevel::COMMIT_CHECKSUMS).bytes;
+    assert_eq!(decode_commit(&bytes), Ok(commit()));
+    assert_eq!(peek_commit(&bytes), peek_commit(&encode_commit(&commit())));
+    for bit in 0..8 * bytes.len() {
+        let mut corrupt = bytes.to_vec();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert!(decode_commit(&corrupt).is_err(), "bit {bit}");
+    }
+}

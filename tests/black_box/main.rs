@@ -17,6 +17,7 @@ mod authorities;
 mod batches;
 mod clocks;
 mod commands;
+mod compatibility;
 mod configurations;
 mod connections;
 mod contract;

@@ -1,5 +1,5 @@
 # Enables every optional feature, and includes a region that another release deploys.
-image: {repository: registry.example.org/atoll, tag: 0.1.0, pullPolicy: Always}
+image: {repository: registry.example.org/atoll, tag: 1.0.0, pullPolicy: Always}
 imagePullSecrets: [{name: registry}]
 regions:
   - id: us-east

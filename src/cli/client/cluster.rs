@@ -18,6 +18,7 @@ use crate::api::v1::cluster::recovery::Recovery;
 use crate::api::v1::cluster::regions::Regions;
 use crate::api::v1::cluster::scrub::Scrub;
 use crate::api::v1::cluster::storage::RegionStorage;
+use crate::api::v1::cluster::upgrade::Upgrade;
 use crate::api::v1::cluster::workers::Workers;
 use crate::health::status::PlacementStatus;
 use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
@@ -168,6 +169,18 @@ pub(crate) struct ConflictsPage {
 }
 
 impl Client {
+    pub(crate) async fn upgrade(&self) -> Result<WithRawJson<Upgrade>, ClientError> {
+        let path = RequestPath::new("/v1/cluster/upgrade");
+        self.request_json(Method::GET, path, "read the upgrade status")
+            .await
+    }
+
+    pub(crate) async fn finalize_upgrade(&self) -> Result<WithRawJson<Upgrade>, ClientError> {
+        let path = RequestPath::new("/v1/cluster/upgrade/finalize");
+        self.request_json(Method::POST, path, "finalize the upgrade")
+            .await
+    }
+
     /// Queries a health probe. Returns whether it passed, along with the response.
     pub(crate) async fn health(&self, probe: Probe) -> Result<(bool, WithRawJson<Health>), ClientError> {
         let operation = || format!("check whether the node is {probe}");

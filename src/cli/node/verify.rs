@@ -239,6 +239,7 @@ mod tests {
         let mut report = VerifyReport {
             identity: Identity {
                 format_version: FORMAT_VERSION,
+                feature_level: None,
                 cluster: "test".parse().unwrap(),
                 region: "us".parse().unwrap(),
                 node: "us-1".parse().unwrap(),

@@ -115,6 +115,7 @@ pub(crate) fn build(
         placements: Arc::clone(&coordinator.placements),
         placement_admin: Arc::clone(&coordinator.placement_admin),
         region_admin: Arc::clone(&coordinator.region_admin),
+        upgrades: Arc::clone(&coordinator.upgrades),
         erasures,
         merge_handlers: Arc::clone(&coordinator.merge_handlers),
         kms_keys: Arc::clone(&coordinator.kms_keys),

@@ -49,6 +49,7 @@ use crate::coordinator::sessions::Sessions;
 use crate::coordinator::settings::Settings;
 use crate::coordinator::settings_store::SettingsStore;
 use crate::coordinator::staleness::Staleness;
+use crate::coordinator::upgrades::Upgrades;
 use crate::coordinator::usage::UsageRefresher;
 use crate::coordinator::writer::Writer;
 use crate::health::status::RequestTotalsFn;
@@ -123,6 +124,7 @@ pub(crate) struct Coordinator {
     pub(crate) membership: Arc<Membership>,
     pub(crate) placement_admin: Arc<PlacementAdmin>,
     pub(crate) region_admin: Arc<RegionAdmin>,
+    pub(crate) upgrades: Arc<Upgrades>,
     pub(crate) node_admin: Arc<NodeAdmin>,
     pub(crate) replication_admin: Arc<ReplicationAdmin>,
     handovers: Arc<Handovers>,
@@ -233,6 +235,11 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         region_table, raft, replicas, agreement, executor, inspector);
     let region_admin = component!(RegionAdmin:
         node.{identity, peers, groups, partitions, local_replica}, region_table, membership);
+    let levels = Arc::clone(&node.peers.levels);
+    let upgrades = match &node.parent {
+        Some(parent) => Arc::clone(&parent.coordinator.upgrades),
+        None => component!(Upgrades: node.{identity}, levels, region_table, membership),
+    };
     let placement_listeners = parts.placement_listeners;
     let placement_admin = component!(PlacementAdmin:
         node.{identity, peers, namespaces}, membership, global_quorum, placement_listeners);
@@ -288,6 +295,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         membership,
         placement_admin,
         region_admin,
+        upgrades,
         node_admin,
         replication_admin,
         handovers,
@@ -307,6 +315,7 @@ pub(crate) fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supe
     Arc::clone(&coordinator.departures).start(supervisor);
     if node.parent.is_none() {
         Arc::clone(&coordinator.access_keys).start(supervisor);
+        Arc::clone(&coordinator.upgrades).start(supervisor);
     }
     Arc::clone(&coordinator.usage_refresher).start(supervisor);
     Arc::clone(&coordinator.dropped_data).start(supervisor);

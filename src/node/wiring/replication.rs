@@ -111,6 +111,7 @@ pub(crate) fn resyncer(node: &Handles, handles: &Arc<[PartitionHandle]>, start_e
             violations: Arc::clone(&node.violations),
         },
         replica_id: ReplicaIdCheck {
+            levels: Arc::clone(&node.peers.levels),
             identity: node.identity,
             clock: Arc::clone(&node.clock),
             database: node.database.clone(),

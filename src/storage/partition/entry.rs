@@ -11,6 +11,7 @@ use bytes::Bytes;
 use crate::model::change::EncodedCommit;
 use crate::model::digest::{Digest, RowHasher};
 use crate::model::entry::{AgedOutcome, Entry, ResyncStep};
+use crate::model::feature_level::FeatureLevel;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::idempotency::{Idempotency, IdempotencyRecord, Outcome, TransactionRejection, WriteResult};
 use crate::model::ids::{Incarnation, Namespace, ReplicaId};
@@ -108,6 +109,7 @@ pub struct EntryBuilder<'a> {
     index_writes: WriteSet,
     /// Chunks that may need a replica because of a change to the pack catalog.
     unpacked: Vec<ChunkId>,
+    level: FeatureLevel,
 }
 
 /// A row ID, the current row and its replacement.
@@ -132,7 +134,15 @@ impl<'a> EntryBuilder<'a> {
             repairs: Repairs::default(),
             index_writes: WriteSet::new(),
             unpacked: Vec::new(),
+            level: FeatureLevel::OLDEST,
         }
+    }
+
+    /// Sets the feature level at which local commits are encoded. The default is the oldest level.
+    #[must_use]
+    pub fn at_level(mut self, level: FeatureLevel) -> Self {
+        self.level = level;
+        self
     }
 
     /// Returns the partition state including the changes staged so far.
@@ -181,7 +191,7 @@ impl<'a> EntryBuilder<'a> {
         if !self.state.lineage.is_empty() {
             commit.deps = self.state.lineage.prune(&commit.deps);
         }
-        Ok(self.log(commit.into())?)
+        Ok(self.log(EncodedCommit::new(commit, self.level))?)
     }
 
     fn log(&mut self, encoded: EncodedCommit) -> Result<(), CommitRejection> {

@@ -55,6 +55,8 @@ pub(crate) struct ClusterBuilder<'a> {
     replication_factor: Option<usize>,
     partitions: usize,
     tables: &'a str,
+    /// If `None`, the cluster gets a unique name.
+    name: Option<&'a str>,
 }
 
 impl<'a> ClusterBuilder<'a> {
@@ -93,6 +95,14 @@ impl<'a> ClusterBuilder<'a> {
         Self { tables, ..self }
     }
 
+    /// Sets the cluster name, for tests that open existing data directories.
+    pub(crate) fn name(self, name: &'a str) -> Self {
+        Self {
+            name: Some(name),
+            ..self
+        }
+    }
+
     /// Writes configuration files and certificates without starting any process.
     pub(crate) async fn prepare(self) -> Cluster {
         // A cluster that exceeds the process limit takes all permits.
@@ -103,6 +113,7 @@ impl<'a> ClusterBuilder<'a> {
         let dir = TempDir::new().unwrap();
         let number = NEXT_CLUSTER.fetch_add(1, Ordering::Relaxed);
         let name = format!("bb-{}-{number}", std::process::id());
+        let name = self.name.map_or(name, str::to_owned);
         let regions = REGIONS.into_iter().take(self.regions);
         let node = |id, number| Node::new(&name, dir.path(), id, number, free_port());
         let nodes: Vec<_> = match self.nodes {
@@ -195,6 +206,7 @@ impl Cluster {
             // Sixteen partitions exercise the same behavior as the default of 64.
             partitions: 16,
             tables: "",
+            name: None,
         }
     }
 

@@ -260,6 +260,7 @@ pub(super) fn stored() -> Vec<Seed> {
     ));
     let identity = Identity {
         format_version: 10,
+        feature_level: None,
         cluster: "demo".parse().unwrap(),
         region: "us-east".parse().unwrap(),
         node: "us-east-1".parse().unwrap(),

@@ -6,6 +6,7 @@ use atoll::model::consensus::{
 };
 use atoll::model::digest::{DigestSum, LeafId};
 use atoll::model::entry::{Entry, ResyncStep};
+use atoll::model::feature_level::{FeatureLevel, LevelState};
 use atoll::model::hlc::WallTime;
 use atoll::model::idempotency::{Fingerprint, IdempotencyKey, IdempotencyRecord, IdempotencyScope};
 use atoll::model::ids::{Incarnation, PartitionId};
@@ -23,7 +24,7 @@ use atoll::wire::group::encode_entry;
 use atoll::wire::idempotency;
 use atoll::wire::keys::idempotency::{OutcomeKey, OutcomeTimeKey};
 use atoll::wire::keys::raft::RaftEntryKey;
-use atoll::wire::messages::{Message, Rewind, RewindReason};
+use atoll::wire::messages::{LevelReport, Message, Rewind, RewindReason};
 use atoll::wire::raft::{self, StoredEntry, StoredLogId, StoredMembers, StoredPayload};
 use atoll::wire::snapshot::SnapshotId;
 use atoll::wire::values::{self, ConflictLogEntry};
@@ -97,6 +98,12 @@ fn messages() -> Vec<Seed> {
         Message::Starting,
         Message::Fenced([member("n1", 1)].into()),
         Message::Regions(region_list().into()),
+        Message::Level(LevelState::requiring(FeatureLevel(2))),
+        Message::LevelReport(LevelReport {
+            state: LevelState::finalized(FeatureLevel(2)),
+            epoch: region_list().epoch(),
+            nodes: vec!["n1".parse().unwrap()],
+        }),
     ];
     // Two incarnations of the same node cannot both be members.
     let invalid = Message::Bootstrap(BootstrapResponse {

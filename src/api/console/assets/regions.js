@@ -34,7 +34,31 @@ export function regionsPage() {
     ),
     live(list, 3000),
     live(dnsCard, 3000),
+    live(upgradeCard, 10000),
   ];
+}
+
+async function upgradeCard() {
+  const { state, feature_level, target_level, obstacle, nodes } = await get("cluster/upgrade");
+  if (state === "finalized") return [];
+  return card(
+    `Upgrade from feature level ${feature_level} to ${target_level}`,
+    state === "ready"
+      ? dangerButton(
+          "Finalize",
+          "finalize",
+          "The cluster starts to use new formats. Afterward, no node can be downgraded.",
+          () => post("cluster/upgrade/finalize"),
+        )
+      : badge(state, "warn"),
+    obstacle && notice("warn", prose(obstacle)),
+    table(nodes, {
+      Node: ({ node }) => h("strong", node),
+      Version: ({ version }) => version ?? "–",
+      Supports: ({ supported_level }) => supported_level ?? "–",
+      "Feature level": (node) => node.feature_level ?? badge("unreachable"),
+    }),
+  );
 }
 
 async function dnsCard() {

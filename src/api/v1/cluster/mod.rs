@@ -31,6 +31,7 @@ mod status;
 pub(crate) mod storage;
 mod tenants;
 pub(crate) mod unshipped;
+pub(crate) mod upgrade;
 pub(crate) mod workers;
 
 #[cfg(test)]
@@ -122,6 +123,23 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("storage.get", |api, _| Box::pin(storage::get(api))),
     )
     .responses(200, "The storage", json::<storage::RegionStorage>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/upgrade",
+        "Returns the cluster's feature level and the version of every node.",
+        Handler::Operators("upgrade.get", |api, _| Box::pin(upgrade::get(api))),
+    )
+    .responses(200, "The state of the upgrade", json::<upgrade::Upgrade>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/upgrade/finalize",
+        "Enables the formats of the new version, after which no node can be downgraded. All nodes \
+         must be upgraded and reachable. Safe to repeat.",
+        Handler::Operators("upgrade.finalize", |api, http| {
+            Box::pin(upgrade::finalize(api, http))
+        }),
+    )
+    .responses(200, "The upgrade is finalized", json::<upgrade::Upgrade>()),
     Endpoint::new(
         Get,
         "/v1/cluster/encryption",

@@ -46,6 +46,15 @@ build_release() {
   cargo rustc --package atoll --locked --release --bin atoll -- "$@"
 }
 
+# strip_binary BINARY OUTPUT: copies BINARY without its symbols.
+strip_binary() {
+  if readelf -SW "$1" | grep '\.bolt\.org\.' >/dev/null; then
+    cp "$1" "$2" # BOLT output has no symbols, and strip would break it
+  else
+    strip --strip-all -o "$2" "$1"
+  fi
+}
+
 # cargo_test ARGUMENT...: runs `cargo test` with the profile and features that all test scripts
 # share. Any other combination would compile Atoll again. Atoll compiles four times faster without
 # optimization, and dependencies are still optimized.

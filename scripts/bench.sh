@@ -7,7 +7,6 @@ one=http://127.0.0.1:18601      # a standalone region, or the first of three
 two=http://127.0.0.1:18602
 three=http://127.0.0.1:18603
 secure=https://127.0.0.1:18603 # a standalone region that requires access keys
-redis_port=18620
 floor=http://127.0.0.1:18621
 control=http://127.0.0.1:18622
 
@@ -120,49 +119,29 @@ start_secure() {
   key=$(awk '$1 == "key" { print $2 }' "$at/key")
 }
 
-start_redis() {
-  mkdir -p "$work_dir/redis"
-  redis-server --port "$redis_port" --bind 127.0.0.1 --dir "$work_dir/redis" --save '' --appendonly yes --appendfsync always \
-    >"$work_dir/redis.log" &
-  pids+=($!)
-  until redis-cli -p "$redis_port" ping >/dev/null 2>&1; do sleep 0.1; done
-}
-
 # Durable writes of 256 bytes over 64 connections.
 measure_writes() {
-  local round requests has_redis=true key atoll_rate secure_rate http_rate commit_rate redis_rate
+  local round key atoll_rate secure_rate http_rate commit_rate
   progress "writes: $rounds rounds of $seconds s each"
-  command -v redis-server >/dev/null && command -v redis-benchmark >/dev/null || has_redis=false
   rm -rf "$work_dir/one" "$work_dir/certs"
   start_one
   start_secure
-  ! $has_redis || start_redis
   "$atoll_testing" floor http --listen "${floor#http://}" &
   pids+=($!)
-  requests=$((seconds * 40000))
   for ((round = 0; round < rounds; round++)); do
     bench put --endpoint "$one" --seconds "$seconds" >"$work_dir/put.json"
     field rate_per_second <"$work_dir/put.json" >>"$work_dir/atoll.rates"
     field p99_ms <"$work_dir/put.json" >>"$work_dir/atoll.p99"
-    ! $has_redis || redis-benchmark -p "$redis_port" -c 64 -d 256 -r 1000000 -n "$requests" -t set --csv 2>/dev/null |
-      sed -n 's/^"SET","\([0-9.]*\)".*/\1/p' >>"$work_dir/redis.rates"
     ATOLL_KEY=$key bench put --endpoint "$secure" --ca "$work_dir/secure/certs/ca.pem" --seconds "$seconds" |
       field rate_per_second >>"$work_dir/secure.rates"
     bench put --endpoint "$floor" --seconds "$seconds" | field rate_per_second >>"$work_dir/http.rates"
     rm -rf "$work_dir/commit"
     "$atoll_testing" floor commit --data "$work_dir/commit" --seconds "$seconds" | field rate_per_second >>"$work_dir/commit.rates"
-    progress "atoll $(tail -n 1 "$work_dir/atoll.rates"), redis $(tail -qn 1 "$work_dir/redis.rates" 2>/dev/null || echo none)," \
+    progress "atoll $(tail -n 1 "$work_dir/atoll.rates")," \
       "authenticated HTTPS $(tail -n 1 "$work_dir/secure.rates")," \
       "empty handler $(tail -n 1 "$work_dir/http.rates"), commits $(tail -n 1 "$work_dir/commit.rates")"
   done
   atoll_rate=$(median <"$work_dir/atoll.rates") http_rate=$(median <"$work_dir/http.rates") commit_rate=$(median <"$work_dir/commit.rates")
-  if $has_redis; then
-    redis_rate=$(median <"$work_dir/redis.rates")
-    row 'PUT vs. Redis with appendfsync always' "$(compute "$atoll_rate / $redis_rate")" least 0.7 \
-      "$(printf '%.0f/s vs. %.0f/s' "$atoll_rate" "$redis_rate")"
-  else
-    info_row 'PUT vs. Redis' 'not measured' 'redis-server is missing'
-  fi
   row 'PUT vs. machine baseline' \
     "$(compute "$atoll_rate / ($http_rate < $commit_rate ? $http_rate : $commit_rate)")" least 0.6 \
     "$(printf 'empty handler %.0f/s, commits %.0f/s' "$http_rate" "$commit_rate")"

@@ -1,0 +1,147 @@
+"""Generates Markdown tables and SVG charts from benchmark results."""
+
+import json
+import re
+import textwrap
+from pathlib import Path
+from statistics import median
+
+from load import BATCH_RECORDS, WORKLOADS
+
+# File name and description of the chart for each node count.
+CHARTS = {1: ("peers-one-node.svg", "Throughput on one node"), 3: ("peers-three-nodes.svg", "Throughput on three nodes")}
+
+
+def save(results, path):
+    """Writes the results as JSON with one line per run."""
+    path.write_text(json.dumps(results).replace('{"round"', '\n{"round"').replace(" \n", "\n") + "\n")
+
+
+def operations(run):
+    return run["succeeded"] * (BATCH_RECORDS if WORKLOADS[run["workload"]].operation == "batch" else 1)
+
+
+def rate(run):
+    return operations(run) / run["seconds"]
+
+
+def server_cpu_us(run):
+    return run["server_cpu_seconds"] * 1e6 / operations(run)
+
+
+def client_percent(run):
+    return run["client_cpu_seconds"] * 100 / run["seconds"]
+
+
+def number(value):
+    """Formats a value with three significant digits."""
+    return f"{float(f'{value:.3g}'):,.10g}"
+
+
+def describe(run):
+    if "failure" in run:
+        return f"FAILED: {run['failure']}"
+    errors = f", {run['errors']} errors: {run['first_error']}" if run["errors"] else ""
+    return f"{number(rate(run)):>8}/s, {number(server_cpu_us(run))} µs CPU, client {client_percent(run):.0f}%{errors}"
+
+
+def grouped(results):
+    """Yields each measured workload with the completed runs of each system."""
+    for name, workload in WORKLOADS.items():
+        runs = [run for run in results["runs"] if run["workload"] == name]
+        systems = {run["system"]: [] for run in runs}
+        for run in runs:
+            if "failure" not in run:
+                systems[run["system"]].append(run)
+        if systems:
+            yield workload, systems
+
+
+def table(headings, alignment, rows):
+    lines = ["| " + " | ".join(row) + " |" for row in (headings, *rows)]
+    return "\n".join([lines[0], alignment, *lines[1:]])
+
+
+def summary(results):
+    rows = []
+    for workload, systems in grouped(results):
+        rates = {system: median(map(rate, runs)) for system, runs in systems.items() if runs}
+        atoll, best = rates.pop("Atoll", None), max(rates, key=rates.get, default=None)
+        peers = [f"{number(rates[best])} ({best})"] if best else []
+        peers += [f"{system} failed" for system, runs in systems.items() if not runs]
+        ratio = ("**{:.2f}×**" if atoll < rates[best] else "{:.2f}×").format(atoll / rates[best]) if atoll and best else ""
+        rows.append([workload.title, number(atoll) if atoll else "", "; ".join(peers), ratio])
+    return table(["Workload", "Atoll, ops/s", "Fastest peer, ops/s", "Ratio"], "|---|--:|--:|--:|", rows)
+
+
+def details(results):
+    rows = []
+    for workload, systems in grouped(results):
+        for index, (system, runs) in enumerate(systems.items()):
+            cells, rates = ["failed", *[""] * 5], list(map(rate, runs))
+            if runs:
+                cells = [
+                    number(median(rates)),
+                    f"{number(min(rates))}–{number(max(rates))}",
+                    number(median(run["p99_ms"] for run in runs)),
+                    number(median(map(server_cpu_us, runs))),
+                    f"{median(map(client_percent, runs)):.0f}%",
+                    str(sum(run["errors"] for run in runs)),
+                ]
+            rows.append(["" if index else workload.title, system, *cells])
+    headings = ["Workload", "System", "Ops/s", "Range", "p99, ms", "Server CPU, µs/op", "Client CPU", "Errors"]
+    failures = [f"- {run['system']} failed `{run['workload']}` in round {run['round']}." for run in results["runs"] if "failure" in run]
+    return "\n".join([table(headings, "|---|---|" + "--:|" * 6, rows), "", *failures]).strip()
+
+
+def conditions(results):
+    versions = ", ".join(f"{name} {version}" + f" ({results['build']})" * (name == "Atoll") for name, version in results["versions"].items())
+    rounds = max(run["round"] for run in results["runs"])
+    text = f"Measured on {results['date']} with {results['machine']}. Values are medians of {rounds} rounds of {results['seconds']:g} s."
+    return textwrap.fill(f"{text} Versions: {versions}.", 100, break_on_hyphens=False)
+
+
+def chart(title, panels):
+    """Draws a bar chart with its own linear scale for each workload, in two columns."""
+    panel_width, panel_height, bar_width = 400, 136, 210
+    width, height = 2 * panel_width + 20, 64 + (len(panels) + 1) // 2 * panel_height
+    lines = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" font-family="sans-serif" font-size="13" fill="#1f2933">',
+        f'<title>{title}</title><rect width="100%" height="100%" rx="8" fill="#fff"/>',
+        f'<text x="20" y="28" font-size="17" font-weight="bold">{title}</text>',
+        '<text x="20" y="48" fill="#52606d">Operations per second; higher is better. Bars show the median and lines show the range of the rounds.</text>',
+    ]
+    for index, (workload, systems) in enumerate(panels):
+        lines.append(f'<g transform="translate({116 + index % 2 * panel_width} {80 + index // 2 * panel_height})">')
+        lines.append(f'<text x="-96" font-weight="bold">{workload.title}</text>')
+        scale = bar_width / max((rate(run) for runs in systems.values() for run in runs), default=1)
+        for row, (system, runs) in enumerate(systems.items()):
+            y, rates, color = 10 + row * 20, list(map(rate, runs)) or [0], "#14a3a8" if system == "Atoll" else "#bcc5ce"
+            lines.append(
+                f'<text x="-96" y="{y + 12}">{system}</text><rect y="{y}" width="{median(rates) * scale:.1f}" height="15" fill="{color}"/>'
+                f'<path d="M{min(rates) * scale:.1f} {y + 7.5}H{max(rates) * scale:.1f}" stroke="#1f2933"/>'
+                f'<text x="{max(rates) * scale + 6:.1f}" y="{y + 12}">{number(median(rates)) if runs else "failed"}</text>'
+            )
+        lines.append("</g>")
+    return "\n".join([*lines, "</svg>\n"])
+
+
+def replace_section(path, name, *paragraphs):
+    start, end = f"<!-- bench-peers: {name} -->", "<!-- bench-peers: end -->"
+    text, count = re.subn(f"(?s){start}.*?{end}", lambda _: "\n\n".join([start, *paragraphs, end]), path.read_text())
+    if count != 1:
+        raise SystemExit(f"{path} must contain one section from {start} to {end}")
+    path.write_text(text)
+
+
+def publish(results):
+    """Updates the checked-in results, the charts and the marked sections of the documentation."""
+    save(results, Path("benches/peers/results.json"))
+    images, manual = [], Path("docs/reference/performance.md")
+    for nodes, (file, title) in CHARTS.items():
+        if panels := [(workload, systems) for workload, systems in grouped(results) if workload.nodes == nodes]:
+            Path("docs/images", file).write_text(chart(title, panels))
+            images.append(f"![{title}](../images/{file})")
+    replace_section(manual, "summary", conditions(results), summary(results), *images)
+    replace_section(manual, "details", details(results))
+    replace_section(Path("README.md"), "summary", *(image.replace("../", "docs/") for image in images[:1]), summary(results), conditions(results))

@@ -29,14 +29,17 @@ jobs:
           - { part: three-nodes, cache: test }
           - { part: instructions, cache: test }
           - { part: compose, cache: test }
+          - { part: package, cache: test }
           - { part: chart, cache: check }
           - { part: s3, cache: s3 }
           - { part: integrations, cache: s3 }
+          - { part: soak, cache: s3 }
           - { part: minimal, cache: check }
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # the upgrade test builds the previous release
       - uses: ./.github/actions/setup
         with:
           cache: ${{ matrix.cache }}
@@ -46,9 +49,17 @@ jobs:
         if: matrix.part == 'instructions'
         run: sudo apt-get update && sudo apt-get install -y --no-install-recommends valgrind
       - name: Update the package index for nats-server
-        if: matrix.part == 'integrations'
+        if: matrix.part == 'integrations' || matrix.part == 'soak'
         run: sudo apt-get update
       - run: scripts/test --full ${{ matrix.part }}
+      - name: Upload the resource samples and logs
+        if: always() && matrix.part == 'soak'
+        uses: actions/upload-artifact@v4
+        with:
+          name: soak
+          path: |
+            /tmp/atoll-soak.csv
+            /tmp/atoll-integration-*/soak/*.log
       - name: Upload the failing inputs
         if: failure() && matrix.part == 'fuzz'
         uses: actions/upload-artifact@v4

@@ -2,6 +2,7 @@
 
 import argparse
 import sys
+import tempfile
 
 import backups
 import console
@@ -21,9 +22,11 @@ from search import search
 from placement_operations import placement_operations
 from secondaries import secondaries
 from shop import shop
+from soak import soak
 from sse import sse
 from sso import sso
 from tickets import tickets
+from upgrade import upgrade
 
 CASES = {
     "point-in-time": backups.point_in_time,
@@ -48,7 +51,9 @@ CASES = {
     "dns": dns,
     "hubs": hubs,
     "tickets": tickets,
+    "upgrade": upgrade,
     "shop": shop,
+    "soak": soak,
     "object-lock": object_lock,
     "locked-backups": locked_backups,
     "handlers": handlers,
@@ -71,7 +76,11 @@ SKIPPED = 75
 
 parser = argparse.ArgumentParser(prog="scripts/test-integrations")
 parser.add_argument("--atoll", required=True)
+parser.add_argument("--previous")
 parser.add_argument("--outage", type=int, required=True)
+parser.add_argument("--duration", type=int, default=3600)
+parser.add_argument("--rate", type=float, default=10)
+parser.add_argument("--samples", default=f"{tempfile.gettempdir()}/atoll-soak.csv")
 parser.add_argument("cases", choices=CASES, nargs="+")
 options = parser.parse_args()
 outcomes = run_all(CASES, options.cases, options)

@@ -13,7 +13,7 @@ from cluster import until
 from harness import JOB_SECONDS, MIB, cli, request
 
 
-def write_batch(node, namespace, tag, number):
+def write_batch(node, namespace, tag, number, retry=until):
     """Writes all record types in one batch. Returns the state of `tag` after batches 1 to `number`."""
     key, new, old = f"{{{tag}}}", str(number), str(number - 2)
     operations = [
@@ -26,7 +26,7 @@ def write_batch(node, namespace, tag, number):
         {"op": "put", "type": "flag", "key": key, "enabled": number % 2 == 1},
     ]
     path, headers = f"/v1/data/{namespace}/batch", {"Idempotency-Key": uuid.uuid4().hex}
-    until("a batch is accepted", lambda: json.load(request(node, "POST", path, {"operations": operations}, headers)))
+    retry("a batch is accepted", lambda: json.load(request(node, "POST", path, {"operations": operations}, headers)))
     state = {("register", key, ""): f"{node.region} {new}", ("counter", key, ""): number, ("flag", key, ""): number % 2 == 1}
     for part in map(str, range(max(1, number - 1), number + 1)):
         state |= {("register", f"{key}:{part}", ""): part, ("set", key, part): True, ("map", key, part): [node.region]}

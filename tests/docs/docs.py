@@ -11,7 +11,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import signal
 import socket
 import subprocess
@@ -274,7 +273,6 @@ def check_tutorial(name, atoll):
         return "no `sh` blocks found"
     with configured_cluster() if name in RUNBOOKS else running_cluster(atoll) as cluster:
         directory = cluster.directory
-        shutil.copytree(ROOT / "docs", directory / "docs")
         # The tutorials put target/debug first in PATH.
         wrapper = directory / "target/debug/atoll"
         wrapper.parent.mkdir(parents=True)

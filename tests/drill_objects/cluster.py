@@ -40,7 +40,7 @@ class Skipped(Exception):
     """A drill cannot run in this environment."""
 
 
-def until(description, check, seconds=TIMEOUT_SECONDS):
+def until(description, check, seconds=TIMEOUT_SECONDS, pause=0.1):
     """Polls `check` until it returns a truthy value, and returns that value."""
     deadline = time.monotonic() + seconds
     while True:
@@ -53,7 +53,7 @@ def until(description, check, seconds=TIMEOUT_SECONDS):
             reason = error
         if time.monotonic() > deadline:
             raise Failed(f"timed out after {seconds} s waiting until {description}: {reason}")
-        time.sleep(0.1)
+        time.sleep(pause)
 
 
 def command(*arguments, **environment):
@@ -133,7 +133,8 @@ class Cluster:
         self.name, self.partitions, self.regions = "drill-objects", 16, regions
         # Additional TOML tables for regions.toml.
         self.tables = ""
-        # The contents of the `objects` table.
+        # The contents of the `http` and `objects` tables.
+        self.http = "drain_ms = 0"
         self.objects = f"garbage_grace_ms = {GARBAGE_GRACE_MS}"
         # Additional lines for each `region` table.
         self.region_options = ""
@@ -156,7 +157,7 @@ class Cluster:
         return command(self.atoll, *arguments)
 
     def write_config(self):
-        text = f'cluster = "{self.name}"\npartitions = {self.partitions}\nhttp = {{ drain_ms = 0 }}\n'
+        text = f'cluster = "{self.name}"\npartitions = {self.partitions}\nhttp = {{ {self.http} }}\n'
         text += f"objects = {{ {self.objects} }}\n"
         for region in self.regions:
             text += f'\n[[region]]\nid = "{region}"\n{self.region_options}'

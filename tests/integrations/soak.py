@@ -41,6 +41,7 @@ NEVER_KILLED = ("us-east-1", "sa-east-1")
 # Small caches and short retention periods let the usage level off within minutes.
 OBJECTS = "lifecycle_day_ms = 60000, lifecycle_interval_ms = 20000, garbage_grace_ms = 120000, access_log_interval_ms = 20000"
 BACKUP = {"interval_ms": 15_000, "snapshot_interval_ms": 120_000, "retention_ms": 180_000}
+SCRUB_SECONDS = 120
 TABLES = f"""{KEY_FILES}
 [replication]
 heartbeat_interval_ms = 1000
@@ -49,7 +50,7 @@ feed_retention_ms = 300000
 block_cache_bytes = {4 * MIB}
 memtable_bytes = {8 * MIB}
 read_cache_bytes = {2 * MIB}
-scrub_interval_ms = 120000
+scrub_interval_ms = {SCRUB_SECONDS * 1000}
 conflict_log_retention_ms = 120000
 idempotency_retention_ms = {(RETRY_SECONDS + 120) * 1000}
 pack_after_ms = 20000
@@ -60,7 +61,7 @@ data = true
 """
 
 # Metrics that must be positive at some point, as evidence that features and faults had an effect.
-REQUIRED_METRICS = """access_log_delivered_records_total bounded_transfers_total chunks_corrupt_total conflicts_total
+REQUIRED_METRICS = """access_log_delivered_records_total bounded_decrements_total chunks_corrupt_total conflicts_total
 encryption_enabled lifecycle_expirations_total lifecycle_transitions_total link_hubs merges_total
 object_lock_rejections_total placement_requests_total resync_rows_total secondary_forwarded_writes_total
 shards_repaired_bytes_total""".split()
@@ -88,6 +89,7 @@ class Soak:
         self.sandbox, self.seconds, rate = sandbox, sandbox.options.duration, sandbox.options.rate
         self.failures, self.faults, self.metrics = [], collections.Counter(), set()
         self.stopped, self.threads, self.feed = threading.Event(), [], Consumer()
+        self.corrupted_at = 0
         self.shop, self.photos = Records("shop", 0.4 * rate), Objects("photos", 0.12 * rate)
         # The archive is written once, so its objects must survive all faults.
         self.archive, self.contention = Objects("archive", 0), Contention(0.05 * rate)
@@ -179,14 +181,16 @@ class Soak:
             + table("backup", name="placed", target=self.backups / "placed", region=WEST, placement="atlantic", **options)
         )
 
-    def admin(self, *arguments):
-        """Repeats a command until it succeeds, because a busy machine causes timeouts."""
+    def admin(self, *arguments, done=None):
+        """Repeats a command until it succeeds, or fails with the message `done`."""
 
         def run():
             try:
                 return [cli(self.first, *arguments)]
             except Failed as error:
-                note(error)
+                if done and done in str(error):
+                    return [""]
+                note(f"retrying: {' '.join(str(error).split())}")
                 raise OSError(error) from None
 
         return retry("the command succeeds", run)[0]
@@ -220,7 +224,7 @@ class Soak:
             "bucket search-index photos enable",
             "bucket logging photos --target logs --grant",
         ):
-            self.admin(*command.split())
+            self.admin(*command.split(), done="already")
         call(self.first, "PUT", "shared/bounded_counters/%7Bsale%7D", {"value": TICKETS})
         s3, tenant = self.first.s3, self.first.tenant.s3
         tenant.create_bucket(Bucket="history")
@@ -300,6 +304,7 @@ class Soak:
         self.wait_for_redundancy()
         for path, size in sizes.items():
             corrupt(path, size)
+        self.corrupted_at = time.monotonic()
         self.outage(f"corrupted {len(sizes)} segments and shards of {node.name}; waiting")
         for data in self.datasets:
             data.wait_for(node, list(data.expected))
@@ -318,7 +323,7 @@ class Soak:
         self.outage(f"corrupted {len(sizes)} SST files of {node.name}; delaying its replacement")
         node.kill()
         shutil.rmtree(node.data)
-        self.attempt(self.admin, "node", "remove", node.name)
+        self.admin("node", "remove", node.name, done="is not a member")
         self.cluster.start_node(node)
         self.admin("node", "add", node.name)
 
@@ -365,6 +370,9 @@ class Soak:
             page = retry(f"{node.name} returns its metrics", lambda: request(node, "GET", "/metrics").read().decode())
             self.metrics |= set(re.findall(r"^atoll_(\w+).* [1-9]\S*$", page, re.MULTILINE))
 
+    def read_feed(self):
+        retry("the feed has caught up", lambda: [self.feed.read(self.first)])
+
     def sample(self):
         for node in self.nodes:
             self.usage.record(node.name, process_usage(node.process) | disk_usage(node.data))
@@ -381,7 +389,7 @@ class Soak:
         self.sandbox.callback(self.stopped.set)
         self.sample()
         self.repeat(lambda: 10, self.sample)
-        self.repeat(lambda: 10, self.feed.read, self.first)
+        self.repeat(lambda: 10, self.read_feed)
         for node in self.nodes:
             self.start_load(node)
         kinds = [
@@ -419,7 +427,7 @@ class Soak:
         self.contention.verify(self.nodes)
 
     def feed_is_complete(self):
-        self.feed.read(self.first)
+        self.read_feed()
         check_equal("replica from the feed", self.feed.replica, self.shop.rows())
 
     def sinks_have_every_upload(self):
@@ -461,6 +469,8 @@ class Soak:
             retry(f"the loss in {data.name} is detected", lambda: list(data.differences(self.first, [0, 1])) == [0])
 
     def data_directories_are_intact(self):
+        # Access logs must be delivered first, and corrupt data that no client reads must be scrubbed.
+        time.sleep(max(30, self.corrupted_at + SCRUB_SECONDS * 2 - time.monotonic()))
         self.wait_for_redundancy()
         self.cluster.stop_and_verify()
 

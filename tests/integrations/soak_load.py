@@ -6,6 +6,8 @@ import hashlib
 import json
 import os
 import random
+import re
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
@@ -25,14 +27,16 @@ TICKETS = 10**9
 
 
 def retry(description, attempt):
-    """Polls like `until`, and reports the reason for a long wait early."""
-    try:
-        return until(description, attempt, RETRY_SECONDS // 4, pause=2)
-    except Failed as error:
-        if not str(error).startswith("timed out"):
-            raise
-        note(f"retrying: {error}")
-    return until(description, attempt, RETRY_SECONDS * 3 // 4, pause=2)
+    """Polls like `until`. Also retries status 500, which a node with a corrupt database can return."""
+    deadline = time.monotonic() + RETRY_SECONDS
+    while True:
+        try:
+            return until(description, attempt, 60, pause=2)
+        except Failed as error:
+            if time.monotonic() > deadline or not re.search("timed out after|returned 500", str(error)):
+                raise
+            note(f"retrying: {error}")
+            time.sleep(2)
 
 
 def call(node, method, path, body=None, headers=None):

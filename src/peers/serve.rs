@@ -172,7 +172,7 @@ async fn serve_stream(
         Ok(None) | Err(LinkError::Failed(_)) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
-    match (Message::decode(&frame)?, regions) {
+    match (Message::decode_shared(&frame)?, regions) {
         (Message::Requests(first), _) => responder.serve(first, stream).await,
         (Message::Regions(list), Some((table, _))) => {
             let (region, node) = (remote.region, remote.node);

@@ -19,7 +19,7 @@ pub(crate) async fn next(
     expected: &'static str,
 ) -> Result<Message, ConnectionError> {
     match receiver.receive().await? {
-        Some(frame) => Ok(Message::decode(&frame)?),
+        Some(frame) => Ok(Message::decode_shared(&frame)?),
         None => Err(ConnectionError::Ended(expected)),
     }
 }

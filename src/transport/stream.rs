@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use quinn::{ReadError, RecvStream, SendStream, WriteError};
 
 use crate::model::limits;
@@ -21,6 +21,10 @@ pub(super) const HEADER_BYTES: usize = 4;
 
 /// Maximum number of bytes per read. Larger than any single packet.
 const READ_BYTES_MAX: usize = 64 * 1024;
+
+/// Maximum ratio of a partial frame's capacity to its received bytes. With the usual factor of two,
+/// reallocations would copy a chunk up to twice more.
+const GROWTH_FACTOR: usize = 16;
 
 /// Sends frames on a stream. Dropping it finishes the stream.
 pub(super) struct QuicSender {
@@ -83,7 +87,7 @@ pub(super) struct QuicReceiver {
     /// Bytes read from the stream but not yet added to a frame.
     buffered: Bytes,
     /// The partially assembled frame, including its header.
-    frame: BytesMut,
+    frame: Vec<u8>,
 }
 
 impl QuicReceiver {
@@ -92,7 +96,7 @@ impl QuicReceiver {
             stream,
             link,
             buffered: Bytes::new(),
-            frame: BytesMut::new(),
+            frame: Vec::new(),
         }
     }
 
@@ -116,7 +120,7 @@ impl QuicReceiver {
         if self.frame.len() < HEADER_BYTES + payload_bytes {
             return Ok(None);
         }
-        let mut frame = std::mem::take(&mut self.frame).freeze();
+        let mut frame = Bytes::from(std::mem::take(&mut self.frame));
         frame.advance(HEADER_BYTES);
         Ok(Some(frame))
     }
@@ -128,6 +132,11 @@ impl QuicReceiver {
         let count = frame_bytes
             .saturating_sub(self.frame.len())
             .min(self.buffered.len());
+        let needed = self.frame.len() + count;
+        if needed > self.frame.capacity() {
+            self.frame
+                .reserve_exact(frame_bytes.min(GROWTH_FACTOR * needed) - self.frame.len());
+        }
         self.frame.extend_from_slice(&self.buffered[..count]);
         self.buffered.advance(count);
     }

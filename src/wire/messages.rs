@@ -35,6 +35,11 @@ pub const PROTOCOL_VERSION: u16 = FeatureLevel::LATEST.protocol_version();
 pub type TracedCommit = (PartitionId, Dot, Vec<TraceContext>);
 
 const FRAME_FORMAT: u8 = 2;
+// Encoded variant indexes of `Message`.
+const HELLO_TAG: u8 = 0;
+const WELCOME_TAG: u8 = 1;
+const STREAM_REQUEST_TAG: u8 = 4;
+const RESPONSE_PART_TAG: u8 = 5;
 
 /// Maximum framing overhead per request or response: three integers of up to 9 bytes, a partition
 /// ID and a result tag.
@@ -423,6 +428,29 @@ impl Message {
         }
     }
 
+    /// Like [`Self::decode`], but does not copy the payload of a stream request or response part,
+    /// which can be a whole chunk.
+    ///
+    /// # Errors
+    /// [`DecodeError`] if the frame is malformed.
+    pub fn decode_shared(frame: &Bytes) -> Result<Self, DecodeError> {
+        if let [
+            FRAME_FORMAT,
+            tag @ (STREAM_REQUEST_TAG | RESPONSE_PART_TAG),
+            rest @ ..,
+        ] = &frame[..]
+            && let Ok((len, prefix)) = codec::decode_prefix::<usize>("a frame", rest)
+            && len == rest.len() - prefix
+        {
+            let payload = frame.slice(frame.len() - len..);
+            return Ok(match *tag {
+                STREAM_REQUEST_TAG => Self::StreamRequest(payload),
+                _ => Self::ResponsePart(payload),
+            });
+        }
+        Self::decode(frame)
+    }
+
     /// Returns the message's name, for use in errors.
     #[must_use]
     pub fn name(&self) -> &'static str {
@@ -432,7 +460,7 @@ impl Message {
 
 /// Explains why a frame is undecodable if it is a `Hello` or `Welcome` of an unsupported level.
 fn newer_introduction(frame: &[u8]) -> Option<DecodeError> {
-    let [FRAME_FORMAT, 0 | 1, fields @ ..] = frame else {
+    let [FRAME_FORMAT, HELLO_TAG | WELCOME_TAG, fields @ ..] = frame else {
         return None;
     };
     let required = FeatureLevel::from_protocol_version(codec::decode_prefix("a frame", fields).ok()?.0);

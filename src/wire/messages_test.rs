@@ -81,3 +81,15 @@ fn handshake_of_a_later_release_is_explained() {
     let error = Message::decode(&codec::encode_versioned(FRAME_FORMAT, &hello)).unwrap_err();
     assert!(error.detail.contains("requires feature level 40"), "{error}");
 }
+
+#[test]
+fn stream_payloads_are_decoded_without_a_copy() {
+    for wrap in [Message::StreamRequest, Message::ResponsePart] {
+        let message = wrap(vec![7; 1000].into());
+        let frame = message.encode();
+        let decoded = Message::decode_shared(&frame).unwrap();
+        assert_eq!(decoded, message);
+        assert!(!frame.is_unique());
+        assert!(Message::decode_shared(&frame.slice(..500)).is_err());
+    }
+}

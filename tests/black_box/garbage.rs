@@ -79,7 +79,7 @@ fn invalid_hellos(cluster: &Cluster) -> [(Introduction, &'static str); 3] {
     [
         (other_cluster, "cluster elsewhere"),
         (impostor, "its certificate is for"),
-        (newer, "protocol versions 1000 to 1001"),
+        (newer, "eu-west-1 requires level 987: upgrade us-east-"),
     ]
 }
 

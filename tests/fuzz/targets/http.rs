@@ -4,6 +4,8 @@ use std::cell::Cell;
 use std::mem::ManuallyDrop;
 
 use atoll::fuzzing;
+use atoll::model::change::EncodedCommit;
+use atoll::model::feature_level::FeatureLevel;
 use atoll::model::ids::PartitionId;
 use atoll::model::request::Operation;
 use atoll::node::Assembly;
@@ -126,7 +128,7 @@ pub(super) fn request(input: &[u8]) -> Verdict {
         .last(Family::Log, &log.from, &log.to);
     if let Some((_, commit)) = newest.unwrap() {
         assert_eq!(
-            values::encode_commit(&values::decode_commit(&commit).unwrap()),
+            EncodedCommit::new(values::decode_commit(&commit).unwrap(), FeatureLevel::LATEST).bytes,
             commit
         );
     }

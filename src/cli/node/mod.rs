@@ -7,6 +7,9 @@ mod verify;
 
 use std::error::Error;
 use std::process::ExitCode;
+use std::time::Duration;
+
+use tokio::runtime::Runtime;
 
 pub(super) use serve::ServeArgs;
 pub(super) use verify::VerifyArgs;
@@ -16,6 +19,21 @@ use crate::node::LogGuard;
 use crate::ports::error_chain;
 use crate::storage::permissions;
 use signals::Signals;
+
+/// Idle time after which a thread of the blocking pool exits.
+///
+/// Tokio wakes idle threads in turn, so after a burst the pool shrinks only to the number of tasks
+/// that arrive within this time. With the default of 10 s, background work alone keeps every thread
+/// alive, and each thread retains megabytes of allocator pages. A lower thread limit would also
+/// save memory, but operations on one hung disk could then block the other disks.
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(100);
+
+fn server_runtime() -> std::io::Result<Runtime> {
+    tokio::runtime::Builder::new_multi_thread()
+        .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
+        .enable_all()
+        .build()
+}
 
 /// Prints an error with its causes and returns the failure exit code.
 pub(super) fn fail(error: &dyn Error) -> ExitCode {
@@ -29,7 +47,7 @@ pub(crate) fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
     start_logs: impl FnOnce() -> LogGuard,
     server: impl FnOnce(Signals) -> F,
 ) -> ExitCode {
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let runtime = match server_runtime() {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error),
     };
@@ -44,4 +62,34 @@ pub(crate) fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
     // Tasks may still log while the runtime shuts down.
     drop(runtime);
     code
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+    use std::sync::{Arc, Barrier};
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn blocking_pool_shrinks_after_a_burst_despite_background_work() {
+        const BURST: usize = 40;
+        let runtime = server_runtime().unwrap();
+        let barrier = Arc::new(Barrier::new(BURST));
+        let burst = [(); BURST].map(|()| {
+            let barrier = Arc::clone(&barrier);
+            runtime.spawn_blocking(move || {
+                barrier.wait();
+                thread::current().id()
+            })
+        });
+        let mut unused = HashSet::from(burst.map(|task| runtime.block_on(task).unwrap()));
+        for _ in 0..BURST {
+            thread::sleep(Duration::from_millis(50));
+            let task = runtime.spawn_blocking(|| thread::current().id());
+            unused.remove(&runtime.block_on(task).unwrap());
+        }
+        assert!(unused.len() > BURST / 2, "only {} threads exited", unused.len());
+    }
 }

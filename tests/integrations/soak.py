@@ -9,6 +9,7 @@ import random
 import re
 import secrets
 import shutil
+import signal
 import socket
 import threading
 import time
@@ -282,6 +283,13 @@ class Soak:
     def kill_majority(self):
         self.kill(*self.victims(True))
 
+    def freeze_node(self):
+        """Suspends a node whose memory is checked. The node receives a burst of work when it resumes."""
+        node = random.choice([node for node in self.nodes if node.name in NEVER_KILLED])
+        node.process.send_signal(signal.SIGSTOP)
+        self.outage(f"froze {node.name}")
+        node.process.send_signal(signal.SIGCONT)
+
     def cut_one_direction(self):
         hub = random.choice((EAST, WEST))
         source, target = random.sample([hub, random.choice([node.region for node in self.nodes if node.region != hub])], 2)
@@ -394,7 +402,7 @@ class Soak:
             self.start_load(node)
         kinds = [
             self.kill_node_and_region, self.cut_one_direction, self.isolate_and_kill, self.corrupt_objects,
-            self.kill_majority, self.wipe_object_disks, self.corrupt_database,
+            self.kill_majority, self.wipe_object_disks, self.corrupt_database, self.freeze_node,
         ]
         schedule = itertools.cycle(kinds)
         while self.usage.elapsed() < self.seconds or self.faults.total() < len(kinds) + len(ADDED):

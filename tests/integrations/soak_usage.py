@@ -20,6 +20,7 @@ PLATEAU_SECONDS_MIN = 1800
 GROWTH_MAX = {
     "memory_mib": (1.1, 8),
     "descriptors": (1.1, 8),
+    "threads": (1.1, 8),
     # Each of the 13 column families gains three files between compactions, which can be rare.
     "sst_descriptors": (1, 39),
     "disk_mib": (1.15, 8),
@@ -40,6 +41,7 @@ def process_usage(process):
                 "memory_mib": sum(map(int, memory)) / 1024,
                 "descriptors": is_sst.count(False),
                 "sst_descriptors": is_sst.count(True),
+                "threads": len(os.listdir(directory / "task")),
                 "cpu_seconds": ticks / os.sysconf("SC_CLK_TCK"),
             }
     return {}
@@ -74,7 +76,7 @@ class Usage:
         self.writer.writerow(values | {"name": name})
 
     def check_plateau(self, seconds, restarted):
-        """Skips the memory and descriptors of the `restarted` nodes, because a restart resets them."""
+        """Checks only the disk usage of the `restarted` nodes, because a restart resets the rest."""
         start, middle, growing = seconds * WARM_UP, seconds * (1 + WARM_UP) / 2, []
         for name, samples in self.samples.items():
             for column, (factor, constant) in GROWTH_MAX.items():

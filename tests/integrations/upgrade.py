@@ -6,6 +6,7 @@ from functools import partial
 
 from backups import check_everywhere, check_points, create_point
 from cluster import REGIONS, TIMEOUT_SECONDS, Skipped, until
+from console import Console
 from harness import case, check, check_equal, cli, cli_json, note, table
 from storage import STORAGE
 from workload import Load, put_object, read_records, write_batch
@@ -34,6 +35,16 @@ def wait_for_level(node):
     until("every node is at the new level", is_uniform)
 
 
+def finalize_in_console(sandbox, node):
+    console = Console(sandbox, f"{node.url}/console")
+    console.open("regions")
+    console.shows("Finalize")
+    console.audit("upgrade")
+    console.submit("Finalize", confirmation="finalize")
+    wait_for_state(node, "finalized")
+    console.finish()
+
+
 @case
 def upgrade(sandbox):
     old, new = sandbox.options.previous, sandbox.options.atoll
@@ -41,7 +52,7 @@ def upgrade(sandbox):
         raise Skipped("the previous release is not available: pass --previous")
 
     def prepare(cluster):
-        cluster.atoll = old
+        cluster.atoll, cluster.hubs = old, {REGIONS[2]: [REGIONS[1]]}
         cluster.nodes = cluster.nodes[:4] + cluster.nodes[6:7]
 
     tables = STORAGE + table("backup", name="main", target=sandbox.directory / "backup", region=REGIONS[0], interval_ms=5000)
@@ -92,8 +103,9 @@ def upgrade(sandbox):
         check(south.name in cli(first, "upgrade", "finalize", fails=True), "the stopped node was not named")
         replace(south, new)
         wait_for_state(west, "ready")
+        finalize_in_console(sandbox, south)
         for node in west, first:
-            check(cli_json(node, "upgrade", "finalize")["state"] == "finalized", "the upgrade was not finalized")
+            check(cli_json(node, "upgrade", "finalize")["state"] == "finalized", "finalization is not idempotent")
         load.advance(10)
 
         note("attempting a downgrade after finalization")

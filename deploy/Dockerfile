@@ -2,7 +2,7 @@
 #   docker build -f deploy/Dockerfile --build-arg REVISION=$(git rev-parse HEAD) -t atoll:local .
 # Without a registry, scripts/image builds an equivalent image from a locally compiled binary
 # (docs/decisions/0019-container-images-build-without-a-registry.md). This build compiles RocksDB once and Atoll
-# twice, which takes about 35 minutes on two cores.
+# twice, which takes about an hour on two cores.
 
 FROM rust:1.95-bookworm AS builder
 RUN apt-get update \

@@ -44,7 +44,7 @@ pub enum RecoverError {
          run `atoll node remove` for each lost node"
     )]
     HasQuorum,
-    /// A survivor is splitting or restarting a group, or has a failed disk.
+    /// A survivor is splitting or restarting a group, is dropping a replica, or has a failed disk.
     #[error("Raft group {group} is not running on {node}: check `atoll status` on that node and try again")]
     NotRunning { node: NodeId, group: GroupId },
     #[error("the recovery did not finish: {0}; run the same command again to resume it")]
@@ -140,7 +140,7 @@ impl RegionSurvey {
     /// # Errors
     /// Fails unless `named` lists exactly the unreachable members and a recovery is needed.
     pub fn plan(&self, named: &BTreeSet<NodeId>) -> Result<RecoveryPlan, RecoverError> {
-        let mut members = self.region_members();
+        let mut members = self.region_members()?;
         let (survivors, mut lost): (BTreeSet<MemberId>, BTreeSet<MemberId>) = members
             .keys()
             .partition(|member| self.reports.contains_key(member));
@@ -184,10 +184,15 @@ impl RegionSurvey {
     }
 
     /// Returns the membership in the most up-to-date log of the region group.
-    fn region_members(&self) -> Members {
+    fn region_members(&self) -> Result<Members, RecoverError> {
         let replicas = self.reports.values().filter_map(|node| node.get(&REGION_GROUP));
         let longest = replicas.max_by_key(|replica| replica.last_log);
-        longest.map(|replica| replica.members.clone()).unwrap_or_default()
+        let members = longest.map(|replica| replica.members.clone()).unwrap_or_default();
+        if members.is_empty() {
+            // The only log may be on a node whose region group is not running.
+            self.replicas(REGION_GROUP, &self.reports.keys().copied().collect())?;
+        }
+        Ok(members)
     }
 
     /// Returns whether too many members are lost for `atoll node remove` to accept any of them,

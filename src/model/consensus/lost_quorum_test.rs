@@ -161,6 +161,17 @@ fn named_nodes_must_be_exactly_the_unreachable_members() {
 }
 
 #[test]
+fn stopped_region_group_is_not_mistaken_for_a_quorum() {
+    let mut survey = survey([("a", replica("a d e", 5, 5))]);
+    let (node, group) = (member("a").node, REGION_GROUP);
+    survey.reports.get_mut(&member("a")).unwrap().remove(&group);
+    assert_eq!(
+        survey.plan(&nodes("d e")),
+        Err(RecoverError::NotRunning { node, group })
+    );
+}
+
+#[test]
 fn lost_nodes_stay_in_the_rebuilt_region_group_until_they_have_left_all_groups() {
     let mut survey = survey([("a", replica("a d e", 5, 5))]);
     // The clock is behind the incarnation in use.

@@ -211,6 +211,17 @@ async fn canceled_vote_request_leaves_no_pending_vote() {
 }
 
 #[tokio::test]
+async fn report_includes_the_log_immediately_after_start() {
+    let machine = Machine::in_memory(&MemoryStore::new());
+    // On a single-threaded runtime, openraft's task has not run when `start` returns.
+    let group = start(&machine).await;
+    let report = group.report().await.unwrap();
+    assert!(report.last_log.is_some(), "{report:?}");
+    assert!(report.members.into_keys().eq(["n1", "n2", "n4"].map(member)));
+    assert!(group.stop().await);
+}
+
+#[tokio::test]
 async fn dropped_replica_rejects_candidates_behind_its_former_log() {
     let machine = Machine::in_memory(&MemoryStore::new());
     let dropped_last = StoredLogId::from(id(3, 9));

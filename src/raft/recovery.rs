@@ -8,6 +8,7 @@ use openraft::{CommittedLeaderId, RaftState};
 
 use super::group::Group;
 use super::ports::{GroupRpcError, rpc_error};
+use super::status::members_of;
 use super::types::{LogId, Vote};
 use crate::model::consensus::Epoch;
 use crate::model::consensus::recovery::{LogPosition, ReplicaReport, are_on_different_branches};
@@ -46,10 +47,13 @@ impl Group {
         }
         let required_log = self.policy.required_log(self.id);
         let required_log = required_log.max(stored.map(|id| id.rank()));
-        let last_log = self.raft.data_metrics().borrow().last_log.map(position);
-        let (dropped_log, members) = (self.dropped_last_log.map(position), self.status().members.nodes);
+        let (dropped_log, metrics) = (self.dropped_last_log.map(position), self.raft.data_metrics());
         let report = move |state: &RaftState<_, _, _>| {
-            let voters = state.membership_state.effective().membership().get_joint_config();
+            // Read the metrics on openraft's task. Until that task first runs, they show an empty
+            // log, and quorum recovery would ignore this replica.
+            let last_log = metrics.borrow().last_log.map(position);
+            let membership = state.membership_state.effective().membership();
+            let voters = membership.get_joint_config();
             let voters = voters.iter().filter(|set| !set.is_empty());
             ReplicaReport {
                 vote: rank(state.vote_ref()),
@@ -67,7 +71,7 @@ impl Group {
                 committed: state.committed.map(position).max(applied),
                 dropped_log,
                 is_ahead_of_log,
-                members,
+                members: members_of(membership),
             }
         };
         self.raft.with_raft_state(report).await.ok()

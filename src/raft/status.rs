@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use openraft::ServerState;
 use openraft::metrics::RaftServerMetrics;
+use openraft::{Membership, ServerState};
 use tokio::sync::watch;
 
 use super::group::{Group, GroupFailure};
@@ -21,6 +21,14 @@ pub struct RaftStatus {
     /// Whether this node is the leader.
     pub is_leader: bool,
     pub members: GroupMembers,
+}
+
+/// Returns the voters and learners of a membership, with their roles.
+pub(super) fn members_of(membership: &Membership<RaftNodeId, NodeRole>) -> Members {
+    membership
+        .nodes()
+        .filter_map(|(node, role)| Some((node.member()?, *role)))
+        .collect()
 }
 
 impl Group {
@@ -42,10 +50,7 @@ impl Group {
             // because it is not the leader.
             [] => Voters::new([self.local_id].into()),
         };
-        let nodes = metrics.membership_config.membership().nodes();
-        let nodes: Members = nodes
-            .filter_map(|(node, role)| Some((node.member()?, *role)))
-            .collect();
+        let nodes = members_of(metrics.membership_config.membership());
         RaftStatus {
             term: metrics.vote.leader_id.term,
             leader,

@@ -32,8 +32,11 @@ use crate::wire::group::{GroupRequest, GroupResponse, RecoveryStep};
 
 /// Timeout for one step on one node. Allows for stopping a group and for several fsyncs.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before retrying a change of roles, which may have to wait for an election.
-const ROLES_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Maximum wait for a stopped group on a survivor. Healthy nodes stop a group briefly to split it
+/// or to drop an obsolete replica.
+const GROUP_RESTART_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between attempts while a group restarts or elects a leader.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Recovers the region from the permanent loss of nodes.
 pub struct QuorumRecovery {
@@ -52,11 +55,22 @@ pub struct QuorumRecovery {
 }
 
 impl QuorumRecovery {
-    /// Plans the recovery from the loss of the `named` nodes, without changing anything.
+    /// Plans the recovery from the loss of the `named` nodes, without changing anything. Waits up
+    /// to five seconds for groups that are not running on a survivor.
     ///
     /// # Errors
     /// Returns [`RecoverError`] if the recovery is unnecessary or would be unsafe.
     pub async fn plan(&self, named: &BTreeSet<NodeId>) -> Result<RecoveryPlan, RecoverError> {
+        let deadline = Instant::now() + GROUP_RESTART_TIMEOUT;
+        loop {
+            match self.survey_and_plan(named).await {
+                Err(RecoverError::NotRunning { .. }) if Instant::now() < deadline => sleep(RETRY_DELAY).await,
+                result => return result,
+            }
+        }
+    }
+
+    async fn survey_and_plan(&self, named: &BTreeSet<NodeId>) -> Result<RecoveryPlan, RecoverError> {
         let (layout, local_id) = (self.consensus.layout(), self.consensus.local_id);
         let groups = layout.groups().collect();
         // A member that is starting does not report, and other nodes may still suspect it.
@@ -131,7 +145,7 @@ impl QuorumRecovery {
             if result.is_ok() || Instant::now() >= deadline {
                 return result;
             }
-            sleep(ROLES_RETRY_DELAY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 

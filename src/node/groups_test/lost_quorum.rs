@@ -1,14 +1,19 @@
 //! Tests of `atoll node recover` (decision 0067), and of replacing the lost nodes.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use super::{assert_all, write_all};
 use crate::api::test_client::TestResponse;
+use crate::model::consensus::REGION_GROUP;
 use crate::model::request::Precondition;
 use crate::model::session::Consistency;
 use crate::node::test_cluster::objects::content;
-use crate::node::test_cluster::{ClusterNode, Disk, TestCluster, check, until, wait_until};
+use crate::node::test_cluster::{Access, ClusterNode, Disk, TestCluster, check, until, wait_until};
+use crate::ports::store::Family;
 use crate::wire::group::RecoveryStep;
+use crate::wire::keys::raft;
 
 async fn start(nodes: usize) -> TestCluster {
     let builder = TestCluster::builder().region("eu", nodes).region("us", 1);
@@ -218,6 +223,33 @@ async fn interrupted_recovery_resumes_after_a_restart() {
     cluster.start_nodes(&["eu-3"]).await;
 
     assert_eq!(recover(&cluster[0], "eu-1,eu-2").await.len(), 2);
+    assert_serves(&cluster, 1, "before").await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_waits_for_a_restarting_group_but_not_for_a_stuck_group() {
+    let mut cluster = TestCluster::builder().region("eu", 3).start().await;
+    write_all(&cluster, "before").await;
+    cluster.converge().await;
+    cluster.stop_node("eu-1").await;
+    cluster.stop_node("eu-2").await;
+    let node = &cluster[0];
+    wait_for_dry_run(node, "eu-1,eu-2", "survivors").await;
+
+    // The group cannot restart until it has read its vote.
+    let vote = raft::vote(REGION_GROUP);
+    let stall = node.disk.stall.block(Access::Get, Family::Raft, &vote);
+    assert!(node.handles().workers.inject_panic("raft/group/0"));
+    stall.wait_until_blocked().await;
+    let target = "POST /v1/cluster/nodes/recover?lost=eu-1,eu-2&confirm=true";
+    let rejected = node.request(target, &[], "").await;
+    rejected.problem_containing(503, "unavailable", "Raft group 0 is not running on eu-3");
+
+    tokio::join!(node.request_ok(target, ""), async {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        drop(stall);
+    });
     assert_serves(&cluster, 1, "before").await;
     cluster.stop().await;
 }

@@ -31,17 +31,27 @@ use_ccache() {
 }
 use_ccache
 
-# On Linux, link the library built by scripts/rocksdb unless ROCKSDB_LIB_DIR is already set. On
+# On Linux, link the library that scripts/rocksdb provides unless ROCKSDB_LIB_DIR is already set. On
 # other systems, Cargo compiles RocksDB.
 rocksdb_version=$(sed -n '/^name = "librocksdb-sys"/ { n; s/.*"\(.*\)"/\1/p }' Cargo.lock)
-rocksdb_dir=${XDG_CACHE_HOME:-$HOME/.cache}/atoll/rocksdb-$rocksdb_version
+rocksdb_static_dir=${XDG_CACHE_HOME:-$HOME/.cache}/atoll/rocksdb-$rocksdb_version
+rocksdb_development_dir=$rocksdb_static_dir-development
 if [ -z "${ROCKSDB_LIB_DIR:-}" ] && [ "$(uname -s)" = Linux ]; then
-  export ROCKSDB_LIB_DIR=$rocksdb_dir ROCKSDB_STATIC=1
+  export ROCKSDB_LIB_DIR=$rocksdb_development_dir
 fi
+
+# Links RocksDB statically in this script and its children. Required for binaries that run on other
+# machines or in containers, because development builds load a shared library from the cache.
+use_static_rocksdb() {
+  if [ "${ROCKSDB_LIB_DIR:-}" = "$rocksdb_development_dir" ]; then
+    export ROCKSDB_LIB_DIR=$rocksdb_static_dir ROCKSDB_STATIC=1
+  fi
+}
 
 # build_release ARGUMENT...: builds the release binary. The arguments apply only to the final
 # compiler invocation, which links the binary.
 build_release() {
+  use_static_rocksdb
   scripts/setup
   cargo rustc --package atoll --locked --release --bin atoll -- "$@"
 }
@@ -55,11 +65,10 @@ strip_binary() {
   fi
 }
 
-# cargo_test ARGUMENT...: runs `cargo test` with the profile and features that all test scripts
-# share. Any other combination would compile Atoll again. Atoll compiles four times faster without
-# optimization, and dependencies are still optimized.
+# cargo_test ARGUMENT...: runs `cargo test` with the features that all test scripts share. Any other
+# combination would compile Atoll again.
 cargo_test() {
-  CARGO_PROFILE_DEV_OPT_LEVEL=0 cargo test --features simulation "$@"
+  cargo test --features simulation "$@"
 }
 
 # Builds atoll, atoll-testing and simulate in $CARGO_TARGET_DIR/debug. Cargo builds all binaries for

@@ -19,11 +19,13 @@ impl FeatureLevel {
     pub const INITIAL: Self = Self(1);
     /// Atoll 1.0: commits end with a checksum.
     pub const COMMIT_CHECKSUMS: Self = Self(2);
+    /// Atoll 1.1. The formats of this level may change until that version is released.
+    pub const V3: Self = Self(3);
 
     /// The lowest level that this binary supports. Every new data directory starts at this level.
     pub const OLDEST: Self = Self::INITIAL;
     /// The highest level that this binary supports.
-    pub const LATEST: Self = Self::COMMIT_CHECKSUMS;
+    pub const LATEST: Self = Self::V3;
 
     #[must_use]
     pub const fn protocol_version(self) -> u16 {

@@ -41,7 +41,7 @@ if [ -z "${ROCKSDB_LIB_DIR:-}" ] && [ "$(uname -s)" = Linux ]; then
 fi
 
 # Links RocksDB statically in this script and its children. Required for binaries that run on other
-# machines or in containers, because development builds load a shared library from the cache.
+# machines, because development builds load a shared library from the cache.
 use_static_rocksdb() {
   if [ "${ROCKSDB_LIB_DIR:-}" = "$rocksdb_development_dir" ]; then
     export ROCKSDB_LIB_DIR=$rocksdb_static_dir ROCKSDB_STATIC=1

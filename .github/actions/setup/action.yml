@@ -21,7 +21,7 @@ runs:
         rustup default "$version"
         echo "CARGO_TARGET_DIR=$GITHUB_WORKSPACE/target" >>"$GITHUB_ENV"
         . scripts/lib.sh
-        echo "rocksdb-dir=$rocksdb_dir" >>"$GITHUB_OUTPUT"
+        echo "rocksdb-dir=$rocksdb_static_dir" >>"$GITHUB_OUTPUT"
         echo "rocksdb-key=rocksdb-$rocksdb_version-$ImageOS-$RUNNER_ARCH" >>"$GITHUB_OUTPUT"
 
     # The scripts install actionlint, mdBook and the Kubernetes control plane with micromamba.
@@ -45,7 +45,7 @@ runs:
         path: ${{ steps.environment.outputs.rocksdb-dir }}
         key: ${{ steps.environment.outputs.rocksdb-key }}-${{ hashFiles('scripts/rocksdb') }}
     - shell: bash
-      run: scripts/setup
+      run: . scripts/lib.sh && use_static_rocksdb && scripts/setup
     - uses: actions/cache/save@v4
       if: steps.rocksdb.outputs.cache-hit != 'true'
       with:

@@ -20,6 +20,7 @@ fn packing(builder: ClusterBuilder, cold: &Arc<MemoryCold>) -> ClusterBuilder {
     let tier = ColdTier::new(Arc::<MemoryCold>::clone(cold));
     let tables = "[storage]\npack_after_ms = 200\npack_interval_ms = 100\nread_cache_bytes = 0\n\
                   [objects]\nlifecycle_day_ms = 1000\ngarbage_grace_ms = 600000";
+    let builder = builder.erasure_coding("2+1");
     builder.tables(tables).ports(move |_, ports| NodePorts {
         cold: Some(tier.clone()),
         ..ports

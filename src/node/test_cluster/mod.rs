@@ -102,6 +102,19 @@ impl ClusterBuilder {
         builder
     }
 
+    /// Sets `erasure_coding` in the regions of exactly three nodes that have been added. By default,
+    /// such regions keep hot data replicated.
+    pub(crate) fn erasure_coding(mut self, scheme: &str) -> Self {
+        let config = self.config();
+        for region in config.regions().iter().filter(|region| region.nodes().len() == 3) {
+            let header = format!("[[region]]\nid = '{}'", region.id);
+            for table in self.tables.iter_mut().filter(|table| **table == header) {
+                *table = format!("{header}\nerasure_coding = '{scheme}'");
+            }
+        }
+        self
+    }
+
     /// Sets the number of partitions (default 4). Raft groups carry several partitions only if
     /// there are at least 8, or at least 16 in a region of more than three nodes.
     pub(crate) fn partitions(self, partitions: u32) -> Self {

@@ -52,7 +52,7 @@ pub(super) enum BlobKind {
 
 /// An entry of a batch's index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Blob {
+pub(crate) struct Blob {
     pub(super) kind: BlobKind,
     pub(super) pack: u32,
     pub(super) range: Range<u64>,

@@ -68,7 +68,7 @@ pub(crate) struct Header {
 }
 
 /// The contents of the root file: the header, the pages and the newest batches.
-type Root = (Header, Vec<BatchId>, Vec<Batch>);
+pub(crate) type Root = (Header, Vec<BatchId>, Vec<Batch>);
 
 /// The committed state of a backup.
 #[derive(Debug)]

@@ -17,14 +17,14 @@
 mod archiver;
 #[cfg(test)]
 pub(crate) mod backup_test;
-mod batch;
+pub(crate) mod batch;
 mod chunks;
 mod cold;
 mod envelope;
 mod error;
 mod image;
 mod jobs;
-mod manifest;
+pub(crate) mod manifest;
 mod placement;
 #[cfg(test)]
 mod placement_test;

@@ -31,7 +31,7 @@ const RESERVATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The right to create a bucket whose name is unique among all tenants.
 #[derive(Serialize, Deserialize)]
-struct Reservation {
+pub(crate) struct Reservation {
     bucket: Namespace,
     /// Timestamp of the name's claim record when the reservation was made. Creating the bucket
     /// updates that record, which ends the reservation.

@@ -16,7 +16,7 @@ mod committer;
 pub mod compression;
 mod database;
 mod disk_reserve;
-mod disks;
+pub(crate) mod disks;
 pub mod group_rebuild;
 pub mod group_split;
 mod identity;

@@ -315,7 +315,7 @@ pub struct ProposalBatch {
 
 /// The epoch and boot ID of a batch, and the partition, number and entry length of each proposal.
 /// The entries follow the header, so that they can be decoded without copying.
-type BatchHeader = (Epoch, u64, Vec<(PartitionId, u64, Option<usize>)>);
+pub(crate) type BatchHeader = (Epoch, u64, Vec<(PartitionId, u64, Option<usize>)>);
 
 /// One partition's part of a [`ProposalBatch`].
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -113,7 +113,7 @@ fn mount_point(path: &Path) -> Option<PathBuf> {
 
 /// The contents of `disks.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Registry {
+pub(crate) struct Registry {
     id: String,
     /// The configured disks, each with its [`Marker::volume`].
     disks: BTreeMap<PathBuf, Option<PathBuf>>,

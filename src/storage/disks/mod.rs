@@ -3,7 +3,7 @@
 //! A node without configured disks uses its data directory. Otherwise the data directory counts as
 //! a draining disk, so any object data in it moves to the configured disks.
 
-mod marker;
+pub(crate) mod marker;
 
 #[cfg(test)]
 pub(super) mod disks_test;

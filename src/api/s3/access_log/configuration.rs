@@ -35,7 +35,7 @@ pub(super) enum KeyFormat {
 
 /// The logging configuration of a source bucket.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Logging {
+pub(crate) struct Logging {
     pub(super) target: Target,
     /// `None` acts as [`KeyFormat::Simple`]. The two are distinct because Terraform compares the
     /// configuration that it reads back.

@@ -7,7 +7,7 @@
 //! of a placed bucket therefore never leave its placement.
 
 mod buffer;
-pub(super) mod configuration;
+pub(crate) mod configuration;
 pub(crate) mod delivery;
 pub(super) mod record;
 

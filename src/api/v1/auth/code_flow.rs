@@ -87,7 +87,7 @@ impl Ticket for Login {
 
 /// A sign-in for which the provider has issued an authorization code.
 #[derive(Serialize, Deserialize)]
-struct Approved {
+pub(crate) struct Approved {
     login: Login,
     code: String,
 }

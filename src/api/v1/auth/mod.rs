@@ -1,6 +1,6 @@
 //! `/v1/auth`: sign-in, sessions and presigned links. Nodes store no session state (decision 0077).
 
-mod code_flow;
+pub(crate) mod code_flow;
 mod presign;
 mod request;
 mod sessions;

@@ -1,0 +1,102 @@
+//! The types that are stored or sent. Nested types need no entry.
+
+use super::sampler::Sampler;
+use crate::{
+    api, auth, backup, catalog, coordinator, health, model, objects, sinks, storage, supervision, wire,
+};
+
+/// Serializable types that are never encoded with the binary codec and have no golden bytes.
+pub(super) const TEXT_FORMATS: &[&str] = &[
+    // Defined by the OpenID Connect specification.
+    "atoll::auth::oidc::discovery::Metadata",
+    // Flattened or untagged JSON, pinned by the tests of its module and by `tests/compatibility`.
+    "atoll::auth::audit::line::Line",
+    "atoll::node::encryption::DataKeyFile",
+    "atoll::node::encryption::root_key::WrappedKey",
+    "atoll::wire::namespace::StoredHome",
+    "atoll::wire::namespace::StoredSetting",
+];
+
+pub(super) fn sample() -> Sampler {
+    let mut sampler = Sampler::default();
+    sampler.add::<api::s3::access_log::configuration::Logging>();
+    sampler.add::<api::v1::auth::code_flow::Approved>();
+    sampler.add::<auth::audit::Call>();
+    sampler.add::<auth::oidc::Refresh>();
+    sampler.add::<auth::session::Session>();
+    sampler.add::<auth::temporary::TemporaryKey>();
+    sampler.add::<backup::Job>();
+    sampler.add::<backup::batch::Blob>();
+    sampler.add::<backup::manifest::Reference>();
+    sampler.add::<backup::manifest::Root>();
+    sampler.add::<catalog::dns_drains::DnsDrain>();
+    sampler.add::<coordinator::departure_survey::UnshippedRange>();
+    sampler.add::<coordinator::elections::Reservation>();
+    sampler.add::<coordinator::response::Response>();
+    sampler.add::<health::status::StatusView>();
+    sampler.add::<model::access::AccessKey>();
+    sampler.add::<model::access::SealedSecret>();
+    sampler.add::<model::binding::BindingState>();
+    sampler.add::<model::bucket::Bucket>();
+    sampler.add::<model::change::Commit>();
+    sampler.add::<model::consensus::bootstrap::BootstrapState>();
+    sampler.add::<model::entry::Entry>();
+    sampler.add::<model::erasure::ErasureId>();
+    sampler.add::<model::erasure::Part>();
+    sampler.add::<model::feed::Resolution>();
+    sampler.add::<model::idempotency::IdempotencyRecord>();
+    sampler.add::<model::lineage::Lineage>();
+    sampler.add::<model::notification::Rule>();
+    sampler.add::<model::object::ObjectValue>();
+    sampler.add::<model::pack::CatalogTotals>();
+    sampler.add::<model::pack::Extent>();
+    sampler.add::<model::pack::Pack>();
+    sampler.add::<model::pack::ShardState>();
+    sampler.add::<model::partition::PartitionState>();
+    sampler.add::<model::pauses::LinkPause>();
+    sampler.add::<model::paxos::Acceptor>();
+    sampler.add::<model::paxos::Vote>();
+    sampler.add::<model::policy::Acl>();
+    sampler.add::<model::region_list::RegionList>();
+    sampler.add::<model::request::Applied>();
+    sampler.add::<model::request::BatchRejection>();
+    sampler.add::<model::results::DigestView>();
+    sampler.add::<model::rows::Row>();
+    sampler.add::<model::rows::Summary>();
+    sampler.add::<model::storage_report::StorageReport>();
+    sampler.add::<model::usage::Usage>();
+    sampler.add::<objects::ScanPosition>();
+    sampler.add::<sinks::DeadLetter>();
+    sampler.add::<storage::Identity>();
+    sampler.add::<storage::disks::marker::Registry>();
+    sampler.add::<supervision::ActivityStatus>();
+    sampler.add::<wire::access_key::SignedKey>();
+    sampler.add::<wire::chunks::ChunkLocation>();
+    sampler.add::<wire::chunks::SegmentUsage>();
+    sampler.add::<wire::consumer::Consumer>();
+    sampler.add::<wire::group::BatchHeader>();
+    sampler.add::<wire::group::GroupRequest>();
+    sampler.add::<wire::group::GroupResponse>();
+    sampler.add::<wire::log_requests::LogEnd>();
+    sampler.add::<wire::log_requests::LogPage>();
+    sampler.add::<wire::messages::Commits>();
+    sampler.add::<wire::messages::Message>();
+    sampler.add::<wire::namespace::StoredTakeover>();
+    sampler.add::<wire::packs::Survey>();
+    sampler.add::<wire::raft::StoredApplied>();
+    sampler.add::<wire::raft::StoredDrop>();
+    sampler.add::<wire::raft::StoredEntry>();
+    sampler.add::<wire::raft::StoredVote>();
+    sampler.add::<wire::relay::ProxiedRequest>();
+    sampler.add::<wire::relay::ProxyFrame>();
+    sampler.add::<wire::relay::RelayOutcome>();
+    sampler.add::<wire::relay::RelayedRequest>();
+    sampler.add::<wire::relay::RelayedResponse>();
+    sampler.add::<wire::requests::PeerRequest>();
+    sampler.add::<wire::snapshot::Chunk>();
+    sampler.add::<wire::snapshot::StoredJoin>();
+    sampler.add::<wire::snapshot::StoredProgress>();
+    sampler.add::<wire::values::CommitHeader>();
+    sampler.add::<wire::values::ConflictLogEntry>();
+    sampler
+}

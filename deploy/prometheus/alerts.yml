@@ -382,6 +382,15 @@ groups:
           summary: "The cluster has no backup"
           runbook_url: docs/operations/alerts.md#atollbackupnotconfigured
 
+      - alert: AtollBackupDamaged
+        expr: |
+          max by (backup) (atoll_backup_damaged_batches) > 0
+          or max by (backup) (increase(atoll_backup_repairs_total[1h])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "Files of backup {{ $labels.backup }} were damaged"
+          runbook_url: docs/operations/alerts.md#atollbackupdamaged
+
       - alert: AtollBackupMissingChunks
         expr: max by (backup) (atoll_backup_missing_chunks) > 0
         for: 15m

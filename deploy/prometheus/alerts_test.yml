@@ -304,6 +304,21 @@ tests:
               summary: The cluster has no backup
               runbook_url: docs/operations/alerts.md#atollbackupnotconfigured
 
+  - name: backup damaged
+    interval: 1m
+    input_series:
+      - series: atoll_backup_repairs_total{backup="main"}
+        values: "0x15 1x90"
+    alert_rule_test:
+      - {eval_time: 10m, alertname: AtollBackupDamaged, exp_alerts: []}
+      - eval_time: 20m
+        alertname: AtollBackupDamaged
+        exp_alerts:
+          - exp_labels: {severity: ticket, backup: main}
+            exp_annotations:
+              summary: Files of backup main were damaged
+              runbook_url: docs/operations/alerts.md#atollbackupdamaged
+
   - name: backup missing chunks
     interval: 1m
     input_series:

@@ -290,6 +290,7 @@ impl Boot {
             supported_level: self.machine.supported_level,
             start_empty: false,
             scratch: std::env::temp_dir(),
+            fingerprint: atoll::storage::Fingerprint::default(),
             is_replica_id_confirmed: false,
             new_incarnation: false,
             tracing: TraceOptions::default(),

@@ -6,20 +6,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::backup::batch::{BatchWriter, BlobKind};
 use crate::backup::chunks::{StoredChunks, references_of};
+use crate::backup::claim::Claim;
 use crate::backup::error::BackupError;
 use crate::backup::image::{END, SnapshotParser};
 use crate::backup::jobs::Progress;
-use crate::backup::manifest::{Header, Manifest, ManifestWriter, RESERVE, Reference};
+use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWriter, RESERVE, Reference};
 use crate::backup::service::Backups;
 use crate::backup::target::Target;
 use crate::config::{BackupConfig, BackupLocation};
+use crate::coordinator::region_log::Frontier;
 use crate::model::backup::{BatchId, BatchKind, Timeline, bases_at};
+use crate::model::backup_state::Checkpoint;
 use crate::model::change::Delta;
 use crate::model::errors::RegionError;
 use crate::model::feed::{Cursor, Position};
@@ -42,6 +46,16 @@ use crate::wire::values;
 /// Number of missing chunks that are retried per round. Each attempt can end in a timeout.
 const RETRIES_PER_ROUND: usize = 64;
 
+/// The partitions of which a round takes new snapshots.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Snapshots {
+    /// Those whose log has a gap.
+    Required,
+    /// Also those whose snapshot has reached the configured age.
+    Due,
+    All,
+}
+
 /// The writer of one backup. Must be discarded after any error or cancellation.
 pub(super) struct Archiver {
     backups: Arc<Backups>,
@@ -53,8 +67,11 @@ pub(super) struct Archiver {
 }
 
 impl Archiver {
-    /// Opens the backup, or creates it if the target is empty.
-    pub(super) async fn open(backups: &Arc<Backups>, config: &BackupConfig) -> Result<Self, BackupError> {
+    /// Opens the target, and reads its manifest unless it is empty. Rejects a foreign backup.
+    pub(super) async fn inspect(
+        backups: &Backups,
+        config: &BackupConfig,
+    ) -> Result<(Target, Option<Manifest>), BackupError> {
         let (log, location) = (&backups.log, &config.target.location);
         if let BackupLocation::Directory(path) = location {
             tokio::fs::create_dir_all(path)
@@ -62,9 +79,9 @@ impl Archiver {
                 .map_err(|error| BackupError::access("create", location, &error))?;
         }
         let target = Target::open(&config.target).await?;
-        let (manifest, is_new) = match Manifest::load(&target).await {
-            Err(BackupError::NoBackup(_)) => (Self::first_manifest(backups, config).await?, true),
-            loaded => (loaded?, false),
+        let manifest = match Manifest::load(&target).await {
+            Err(BackupError::NoBackup(_)) => return Ok((target, None)),
+            loaded => loaded?,
         };
         let Header {
             cluster,
@@ -82,13 +99,55 @@ impl Archiver {
                  and back up to an empty target"
             )));
         }
-        let chunks = StoredChunks::load(&target, &manifest).await?;
+        Ok((target, Some(manifest)))
+    }
+
+    /// Opens the backup, or creates it if the target is empty.
+    pub(super) async fn open(
+        backups: &Arc<Backups>,
+        config: &BackupConfig,
+        claim: &Arc<Claim>,
+    ) -> Result<Self, BackupError> {
+        let log = &backups.log;
+        let (target, stored) = Self::inspect(backups, config).await?;
+        let position = log.frontier().await?.position;
+        let is_rolled_back = stored.as_ref().is_some_and(|manifest| {
+            manifest
+                .header
+                .cursor
+                .position
+                .iter()
+                .zip(&position)
+                .any(|(archived, live)| {
+                    archived
+                        .iter()
+                        .any(|dot| dot.replica.region == log.identity.region && !live.covers(&dot))
+                })
+        });
+        if is_rolled_back {
+            claim.require_owner(&target).await?;
+        }
+        claim.hold(&target);
+        let generation = claim.prove(&target).await?;
+        let is_new = stored.is_none();
+        let mut manifest = match stored {
+            Some(manifest) => manifest,
+            None => Self::first_manifest(backups, config).await?,
+        };
+        // The archived log belongs to another history, which this cluster's log does not continue.
+        if is_rolled_back || manifest.state.generation != generation {
+            manifest.header.needs_snapshot.extend(log.partitions.ids());
+        }
+        manifest.state.generation = generation;
+        manifest.state.writer = backups.jobs.entropy.next_u64() as u32;
+        let chunks = StoredChunks::load(&target, &mut manifest).await?;
         // The previous writer may have failed because the target is full.
         target.remove(RESERVE).await?;
         let mut writer = ManifestWriter {
             target,
             manifest,
             is_new,
+            claim: Arc::clone(claim),
             unfinished: BTreeSet::new(),
             written_bytes: 0,
             reserved_bytes: 0,
@@ -97,7 +156,7 @@ impl Archiver {
             entropy: Arc::clone(&backups.jobs.entropy),
             groups: Arc::clone(&log.groups),
         };
-        writer.commit_and_delete_orphans().await?;
+        writer.commit_and_delete_released().await?;
         Ok(Self {
             backups: Arc::clone(backups),
             config: config.clone(),
@@ -141,26 +200,38 @@ impl Archiver {
         }))
     }
 
-    /// Archives all changes so far, and replaces the snapshots that were started before
-    /// `snapshots_after`. The log is also archived between snapshots, which can take hours.
-    pub(super) async fn run(
-        &mut self,
-        snapshots_after: WallTime,
-        progress: &Progress,
-    ) -> Result<(), BackupError> {
+    /// Returns whether `interval` has passed since `last`, or `last` was dated by a fast clock.
+    pub(super) fn is_due(&self, last: WallTime, interval: Duration) -> bool {
+        let log = &self.backups.log;
+        let now = log.clock.now();
+        last.plus(interval) < now || last > now.plus(log.max_clock_drift)
+    }
+
+    /// Archives all changes so far, and takes snapshots. The log is also archived between
+    /// snapshots, which can take hours.
+    pub(super) async fn run(&mut self, snapshots: Snapshots, progress: &Progress) -> Result<(), BackupError> {
         self.writer.reserve_space().await?;
         self.archive_log(progress).await?;
         let (mut due, mut archived_at) = (self.writer.manifest.header.needs_snapshot.clone(), Instant::now());
         due.extend(
             self.snapshot_times()
                 .into_iter()
-                .filter(|(_, at)| *at < snapshots_after)
+                .filter(|(_, at)| match snapshots {
+                    Snapshots::Required => false,
+                    Snapshots::Due => self.is_due(*at, self.config.snapshot_interval),
+                    Snapshots::All => true,
+                })
                 .map(|(partition, _)| partition),
         );
         if !due.is_empty() {
             progress.start("copying partitions", due.len() as u64);
         }
         while let Some(partition) = due.pop_first() {
+            if snapshots == Snapshots::All {
+                // The snapshot records the missing chunks again, except for those of deleted objects.
+                let missing = &mut self.writer.manifest.header.missing_chunks;
+                missing.retain(|(chunk, _)| chunk.partition != partition);
+            }
             self.snapshot(partition, progress).await?;
             progress.advance(1);
             if due.is_empty() || archived_at.elapsed() >= self.config.interval {
@@ -185,9 +256,14 @@ impl Archiver {
     /// Archives the logs up to the current frontier, and extends the restorable range.
     async fn archive_log(&mut self, progress: &Progress) -> Result<(), BackupError> {
         let (log, snapshot_times) = (Arc::clone(&self.backups.log), self.snapshot_times());
-        let (started_at, frontier) = (log.clock.now(), log.frontier().await?);
+        // A slow clock must not date new changes before existing restore points.
+        let started_at = log.clock.latest_time();
+        let frontier = log.frontier().await?;
         let mut position = self.writer.manifest.header.cursor.position.clone();
-        let mut copy = LogCopy::new(self.writer.start_batch()?, self.chunks_to_retry(started_at));
+        let mut copy = LogCopy::new(
+            self.writer.start_batch()?,
+            self.chunks_to_retry(log.clock.passed_time()),
+        );
         for (index, partition) in log.partitions.ids().enumerate() {
             while !self.writer.manifest.header.needs_snapshot.contains(&partition) {
                 let page = log
@@ -197,7 +273,12 @@ impl Archiver {
                     )
                     .await?;
                 self.is_consumer_stale |= page.has_activity;
-                if page.has_gap || Some(&page.repaired_at) > snapshot_times.get(&partition) {
+                let repairs = &mut self.writer.manifest.state.repaired_at;
+                let is_repaired = match repairs.insert(partition, page.repaired_at) {
+                    Some(known) => page.repaired_at != known && page.repaired_at != WallTime::default(),
+                    None => Some(&page.repaired_at) > snapshot_times.get(&partition),
+                };
+                if page.has_gap || is_repaired {
                     tracing::warn!(backup = %self.config.name, %partition, "the log is missing changes that were not archived; taking a new snapshot");
                     self.writer.manifest.header.needs_snapshot.insert(partition);
                     break;
@@ -222,7 +303,7 @@ impl Archiver {
                 (position[index], self.is_consumer_stale) = (frontier.position[index].clone(), true);
             }
         }
-        self.commit_log(copy, &position, Some(frontier.resolved), progress)
+        self.commit_log(copy, &position, Some((started_at, &frontier)), progress)
             .await?;
         if std::mem::take(&mut self.is_consumer_stale) {
             let (id, cursor) = (
@@ -261,14 +342,14 @@ impl Archiver {
             from,
         }: LogCopy,
         position: &Position,
-        resolved: Option<Hlc>,
+        round: Option<(WallTime, &Frontier)>,
         progress: &Progress,
     ) -> Result<(), BackupError> {
         self.store_chunks(&mut batch, references, progress).await?;
         let header = &mut self.writer.manifest.header;
         header.cursor.position.clone_from(position);
-        if let Some(resolved) = resolved.filter(|_| header.needs_snapshot.is_empty()) {
-            header.timeline.resolve(resolved);
+        if let Some((started_at, frontier)) = round.filter(|_| header.needs_snapshot.is_empty()) {
+            self.add_restore_point(started_at, frontier);
         }
         match batch.is_empty() {
             true => self.writer.commit().await,
@@ -278,6 +359,29 @@ impl Archiver {
                     .await
             }
         }
+    }
+
+    /// Extends the restorable range after a round that has archived everything up to `frontier`.
+    fn add_restore_point(&mut self, started_at: WallTime, frontier: &Frontier) {
+        let drift = self.backups.log.max_clock_drift;
+        let Manifest { header, state, .. } = &mut self.writer.manifest;
+        let horizon = Hlc::from_wall(started_at.plus(drift));
+        let latest = frontier
+            .latest
+            .max(header.timeline.next_start().unwrap_or_default());
+        // Times are shown, and therefore requested, in whole milliseconds.
+        let time = WallTime::from_millis(started_at.as_millis());
+        let round = Checkpoint { time, latest };
+        header.timeline.limit(horizon.max(latest));
+        // The writes of an unreachable region join these restore points when they arrive.
+        let overdue = Hlc::from_wall(started_at.minus(CONFIRMATION_LAG_MAX + drift));
+        header.timeline.resolve(frontier.resolved.max(overdue));
+        if latest > horizon {
+            header.timeline.resolve(latest);
+            state.add_checkpoint(round);
+        }
+        state.confirmed = frontier.resolved;
+        state.last_round = Some(round);
     }
 
     async fn store_chunks(
@@ -311,10 +415,27 @@ impl Archiver {
             ..
         } = copy;
         self.store_chunks(&mut batch, references, progress).await?;
-        let (header, through) = (&mut self.writer.manifest.header, state.last_hlc);
+        let batches = &self.writer.manifest.batches;
+        let previous_through = match bases_at(batches, END)
+            .get(&partition)
+            .map(|index| batches[*index].kind)
+        {
+            Some(BatchKind::Snapshot { through, .. }) => through,
+            _ => Hlc::ZERO,
+        };
+        let header = &mut self.writer.manifest.header;
+        // Snapshots of a partition are ordered, even if the partition was rolled back.
+        let mut through = state.last_hlc.max(previous_through);
         let position: &mut VersionVector = &mut header.cursor.position[usize::from(partition.0)];
         let follows_gap = header.needs_snapshot.remove(&partition);
         if follows_gap {
+            // The snapshot of a rolled-back partition must not replace that of existing restore points.
+            through = through.max(
+                header
+                    .timeline
+                    .newest()
+                    .map_or(Hlc::ZERO, |newest| newest.plus(1)),
+            );
             header.timeline.interrupt(through);
             position.clone_from(&state.vector);
         }

@@ -9,12 +9,12 @@ use crate::backup::batch::{BatchReader, Blob, BlobKind, ChunkHash, pack_name};
 use crate::backup::error::BackupError;
 use crate::backup::jobs::Progress;
 use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, ManifestWriter, Reference};
+use crate::backup::repair::intact;
 use crate::backup::target::Target;
 use crate::model::backup::{BatchId, BatchKind};
 use crate::model::ids::PartitionId;
 use crate::model::object::{ChunkId, ObjectBytes, ObjectValue, ObjectVersion};
 use crate::objects::Objects;
-use crate::ports::clock::Clock as _;
 use crate::wire::manifest;
 
 /// Number of chunks that are read from the cluster concurrently.
@@ -48,7 +48,9 @@ pub(super) fn indexes(
         .batches
         .iter()
         .filter(|batch| batch.kind == BatchKind::Chunks);
-    let readers: Vec<_> = batches.map(|batch| BatchReader::new(target, batch.id)).collect();
+    let mut readers: Vec<_> = batches.map(|batch| BatchReader::new(target, batch.id)).collect();
+    // A reader uses the last copy of a chunk.
+    readers.sort_by_key(|reader| !manifest.state.damaged.contains_key(&reader.id));
     stream::iter(readers)
         .map(|reader| async move { (reader.id, reader.index().await) })
         .buffered(FILES_IN_FLIGHT)
@@ -62,18 +64,17 @@ pub(super) fn hash_of(blob: &Blob) -> Option<ChunkHash> {
     }
 }
 
-/// The chunks that a backup contains.
+/// The chunks in the batches that are not known to be damaged.
 #[derive(Default)]
 pub(super) struct StoredChunks(pub(super) HashSet<ChunkHash>);
 
 impl StoredChunks {
-    pub(super) async fn load(target: &Target, manifest: &Manifest) -> Result<Self, BackupError> {
+    pub(super) async fn load(target: &Target, manifest: &mut Manifest) -> Result<Self, BackupError> {
         let (mut stored, mut indexes) = (Self::default(), indexes(target, manifest));
-        while let Some((_, index)) = indexes.next().await {
+        while let Some((id, index)) = indexes.next().await {
             match index {
-                Err(error) if error.is_corruption() => {
-                    tracing::error!(%error, "the next snapshot copies the chunks of this batch again");
-                }
+                Err(error) if error.is_corruption() => manifest.on_damage(id, &error),
+                _ if manifest.state.damaged.contains_key(&id) => {}
                 index => stored.0.extend(index?.iter().filter_map(hash_of)),
             }
         }
@@ -90,6 +91,7 @@ impl StoredChunks {
         progress: &Progress,
     ) -> Result<Vec<ChunkHash>, BackupError> {
         let (mut hashes, mut failed, mut batch) = (HashSet::new(), HashSet::new(), writer.start_batch()?);
+        let mut archived: Option<ChunkReader> = None;
         while !references.is_empty() {
             let mut needed = std::mem::take(&mut references);
             needed.retain(|chunk| {
@@ -99,11 +101,22 @@ impl StoredChunks {
                 .map(|chunk| async move { (chunk, objects.read_chunk(chunk.partition, chunk.id).await) });
             let mut reads = reads.buffered(READS_IN_FLIGHT).boxed();
             while let Some((chunk, read)) = reads.next().await {
+                let mut read = read.ok();
+                // Without the list, a prune would delete the only copy of the listed chunks.
+                if read.is_none() && self.0.contains(&chunk.id.into()) {
+                    let reader = match &mut archived {
+                        Some(reader) => reader,
+                        empty => empty.insert(ChunkReader::load(&writer.target, &writer.manifest).await?),
+                    };
+                    if reader.locations.contains_key(&chunk.id.into()) {
+                        read = intact(reader.read(chunk.id).await)?;
+                    }
+                }
                 let missing = &mut writer.manifest.header.missing_chunks;
-                let Ok(bytes) = read else {
+                let Some(bytes) = read else {
                     failed.insert(ChunkHash::from(chunk.id));
                     if missing.len() < MISSING_MAX && missing.iter().all(|(other, _)| *other != chunk) {
-                        missing.push((chunk, writer.clock.now()));
+                        missing.push((chunk, writer.clock.latest_time()));
                     }
                     continue;
                 };

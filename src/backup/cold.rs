@@ -39,7 +39,7 @@ impl From<BackupError> for ColdError {
 }
 
 /// One region's prefix in an S3 bucket.
-pub(crate) struct S3ColdStore(Target);
+pub(crate) struct S3ColdStore(pub(super) Target);
 
 impl S3ColdStore {
     /// Reads the key and the credentials. Does not contact the store.

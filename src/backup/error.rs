@@ -36,6 +36,12 @@ pub(crate) enum BackupError {
         "the backup at {0} was changed by another node: check that all nodes configure the same region for it"
     )]
     Superseded(String),
+    /// Another cluster may own the target. The text includes advice.
+    #[error("{0}")]
+    NotOwner(String),
+    /// The problems that a verification has found.
+    #[error("{0}")]
+    Damaged(String),
     /// A request that cannot be fulfilled. The text includes advice.
     #[error("{0}")]
     Rejected(String),

@@ -2,15 +2,16 @@
 //!
 //! The storage format, from the bottom up:
 //!
-//! - `target` accesses a directory or an S3 bucket.
+//! - `target` accesses a directory or an S3 bucket, and `replace` adds conditional writes.
+//! - `claim` proves from the `sites` that this cluster owns a target, also for `owned_cold`.
 //! - `envelope` compresses, encrypts and checksums each blob.
 //! - `batch` groups blobs into immutable directories, each sealed by a Merkle root.
 //! - `manifest` lists the batches. Replacing its root file is the only commit point.
 //!
-//! The operations, which `service` runs on a schedule or as replicated `jobs`:
+//! The operations, which `service` and `worker` run on a schedule or as replicated `jobs`:
 //!
 //! - `archiver` adds log entries and snapshots, and `chunks` adds the object data that they refer to.
-//! - `prune` removes expired data, and `verify` reads everything back.
+//! - `prune` removes expired data, `verify` reads everything back, and `repair` replaces damaged files.
 //! - `image` reconstructs the rows as of a time. `restore` and `reconcile` write them to the cluster.
 //! - `placement` keeps restored data in its placement.
 
@@ -19,27 +20,38 @@ mod archiver;
 pub(crate) mod backup_test;
 pub(crate) mod batch;
 mod chunks;
+mod claim;
+#[cfg(test)]
+mod claim_test;
 mod cold;
 mod envelope;
 mod error;
 mod image;
 mod jobs;
 pub(crate) mod manifest;
+mod owned_cold;
 mod placement;
 #[cfg(test)]
 mod placement_test;
 mod prune;
 mod reconcile;
+mod repair;
+mod replace;
 mod restore;
+mod restore_point;
 mod service;
+mod sites;
 mod target;
 mod verify;
+mod worker;
 
 pub(crate) use cold::S3ColdStore;
 pub(crate) use error::BackupError;
 pub(crate) use jobs::{Job, JobKind, Jobs, Progress, Report};
 pub(crate) use manifest::Manifest;
+pub(crate) use owned_cold::{ColdClaim, OwnedColdStore};
 pub(crate) use restore::{RestorePoint, RestoreRequest, RestoreScope};
 pub(crate) use service::Backups;
+pub(crate) use sites::Sites;
 pub(crate) use target::Target;
 pub(crate) use verify::verify;

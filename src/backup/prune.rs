@@ -1,19 +1,20 @@
 //! Removes the data that no retained restore point needs.
 //!
-//! Files are deleted only after a manifest without them is durable, so a crash leaves at worst
-//! unreferenced files, which the next writer deletes.
+//! Files are deleted only after a manifest without them and a deletion record are durable.
 
 use std::collections::HashSet;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use crate::backup::batch::{self, BatchReader, Blob, ChunkHash};
-use crate::backup::chunks::{StoredChunks, hash_of, indexes};
+use crate::backup::archiver::Archiver;
+use crate::backup::batch::{BatchReader, Blob, ChunkHash};
+use crate::backup::chunks::{hash_of, indexes};
 use crate::backup::error::BackupError;
 use crate::backup::jobs::Progress;
 use crate::backup::manifest::{FILES_IN_FLIGHT, ManifestWriter};
+use crate::backup::repair::{intact, remove_replaced_chunks};
 use crate::model::backup::{BatchId, BatchKind, expire};
-use crate::model::hlc::Hlc;
+use crate::model::hlc::WallTime;
 
 /// Share of unreferenced data above which a batch of chunks is rewritten. It bounds both the wasted
 /// space and the write amplification.
@@ -22,31 +23,42 @@ const UNUSED_PERCENT_MAX: u64 = 20;
 /// Removes the restore points before `cutoff`. With `is_exact`, rewrites every batch that has any
 /// unreferenced chunk.
 pub(super) async fn prune(
-    writer: &mut ManifestWriter,
-    chunks: &mut StoredChunks,
-    cutoff: Hlc,
+    archiver: &mut Archiver,
+    cutoff: WallTime,
     is_exact: bool,
     progress: &Progress,
 ) -> Result<(), BackupError> {
-    let mut batches = writer.manifest.batches.clone();
-    if expire(&mut batches, &mut writer.manifest.header.timeline, cutoff) {
-        writer.manifest.replace_batches(batches);
-        writer.manifest.header.needs_sweep = true;
-        writer.commit_and_delete_orphans().await?;
+    let manifest = &mut archiver.writer.manifest;
+    let mut batches = manifest.batches.clone();
+    // The newest restore point that is intact is always kept.
+    let newest = manifest.intact_ranges().pop().unwrap_or_default().1;
+    let cutoff = manifest.state.cut_at(cutoff).min(newest);
+    if expire(&mut batches, &mut manifest.header.timeline, cutoff) {
+        manifest.replace_batches(batches);
+        manifest
+            .state
+            .checkpoints
+            .retain(|checkpoint| checkpoint.latest >= cutoff);
+        manifest.header.needs_sweep = true;
     }
+    remove_replaced_chunks(archiver, progress).await?;
+    let Archiver { writer, chunks, .. } = archiver;
+    writer.commit_and_delete_released().await?;
     if !writer.manifest.header.needs_sweep && !is_exact {
         return Ok(());
     }
-    let referenced = referenced_chunks(writer, progress).await?;
+    let Some(referenced) = referenced_chunks(writer, progress).await? else {
+        return writer.commit().await;
+    };
     let (mut unused, mut sparse) = (Vec::new(), Vec::new());
     let mut indexes = indexes(&writer.target, &writer.manifest);
     while let Some((id, index)) = indexes.next().await {
-        // An operator may still recover the index.
-        if index.as_ref().is_err_and(BackupError::is_corruption) {
+        // An operator may still recover a damaged batch.
+        let Some(index) = intact(index)?.filter(|_| !writer.manifest.state.damaged.contains_key(&id)) else {
             continue;
-        }
+        };
         let is_live = |blob: &Blob| hash_of(blob).is_some_and(|hash| referenced.contains(&hash));
-        let (live, dead): (Vec<Blob>, Vec<Blob>) = index?.into_iter().partition(is_live);
+        let (live, dead): (Vec<Blob>, Vec<Blob>) = index.into_iter().partition(is_live);
         let [live_bytes, dead_bytes] =
             [&live, &dead].map(|blobs| blobs.iter().map(Blob::stored_bytes).sum::<u64>());
         if dead_bytes * 100 > (live_bytes + dead_bytes) * if is_exact { 0 } else { UNUSED_PERCENT_MAX } {
@@ -62,34 +74,51 @@ pub(super) async fn prune(
     }
     // Free space first, because the target may be full.
     remove_batches(writer, unused);
-    writer.commit_and_delete_orphans().await?;
+    writer.commit_and_delete_released().await?;
     repack(writer, sparse, progress).await?;
-    writer.manifest.header.needs_sweep = false;
-    writer.commit_and_delete_orphans().await
+    writer.manifest.header.needs_sweep = writer.manifest.state.needs_repair();
+    writer.commit_and_delete_released().await
 }
 
-async fn referenced_chunks(
-    writer: &ManifestWriter,
+/// Returns the chunks that the restore points need, or `None` if a repair must come first.
+pub(super) async fn referenced_chunks(
+    writer: &mut ManifestWriter,
     progress: &Progress,
-) -> Result<HashSet<ChunkHash>, BackupError> {
+) -> Result<Option<HashSet<ChunkHash>>, BackupError> {
     let batches = writer
         .manifest
         .batches
         .iter()
         .filter(|batch| batch.kind != BatchKind::Chunks);
-    let reads: Vec<_> = batches
-        .map(|batch| BatchReader::new(&writer.target, batch.id).references())
+    let readers: Vec<_> = batches
+        .map(|batch| BatchReader::new(&writer.target, batch.id))
         .collect();
-    progress.start("finding unused object data", reads.len() as u64);
-    let (mut reads, mut referenced) = (
-        stream::iter(reads).buffer_unordered(FILES_IN_FLIGHT),
-        HashSet::new(),
-    );
-    while let Some(hashes) = reads.try_next().await? {
-        referenced.extend(hashes);
+    progress.start("finding unused object data", readers.len() as u64);
+    let reads = stream::iter(readers).map(|reader| async move { (reader.id, reader.references().await) });
+    let mut reads = reads.buffer_unordered(FILES_IN_FLIGHT).boxed();
+    let mut referenced = HashSet::new();
+    let mut unreadable = HashSet::new();
+    while let Some((id, hashes)) = reads.next().await {
+        match hashes {
+            Err(error) if error.is_corruption() => {
+                writer.manifest.on_damage(id, &error);
+                unreadable.insert(id);
+            }
+            hashes => referenced.extend(hashes?),
+        }
         progress.advance(1);
     }
-    Ok(referenced)
+    // An unreadable batch may refer to any chunk that precedes it, so those chunks are kept until
+    // the batch expires.
+    let batches = &writer.manifest.batches;
+    let end = batches.iter().rposition(|batch| unreadable.contains(&batch.id));
+    for batch in &batches[..end.unwrap_or(0)] {
+        if batch.kind == BatchKind::Chunks {
+            let index = intact(BatchReader::new(&writer.target, batch.id).index().await)?;
+            referenced.extend(index.iter().flatten().filter_map(hash_of));
+        }
+    }
+    Ok((!writer.manifest.state.needs_repair()).then_some(referenced))
 }
 
 /// Replaces batches with new batches that contain only the given blobs.
@@ -105,24 +134,31 @@ async fn repack(
             && let Some((id, live)) = sparse.pop()
         {
             let mut blobs = BatchReader::new(&writer.target, id).read(&live);
-            while let Some((blob, plain)) = blobs.try_next().await? {
-                progress.add_bytes(blob.stored_bytes());
-                batch.add(blob.kind, plain).await?;
+            let copying = async {
+                while let Some((blob, plain)) = blobs.try_next().await? {
+                    progress.add_bytes(blob.stored_bytes());
+                    batch.add(blob.kind, plain).await?;
+                }
+                Ok::<_, BackupError>(())
+            };
+            match copying.await {
+                Ok(()) => replaced.push(id),
+                Err(error) if error.is_corruption() => writer.manifest.on_damage(id, &error),
+                Err(error) => return Err(error),
             }
-            replaced.push(id);
             progress.advance(1);
         }
-        let batch = batch.finish(BatchKind::Chunks).await?;
-        remove_batches(writer, replaced.clone());
-        writer.commit_batch(batch).await?;
-        for id in replaced {
-            writer.target.remove(&batch::directory(id)).await?;
+        if !batch.is_empty() {
+            let batch = batch.finish(BatchKind::Chunks).await?;
+            remove_batches(writer, replaced);
+            writer.commit_batch(batch).await?;
+            writer.delete_released().await?;
         }
     }
     Ok(())
 }
 
-fn remove_batches(writer: &mut ManifestWriter, mut ids: Vec<BatchId>) {
+pub(super) fn remove_batches(writer: &mut ManifestWriter, mut ids: Vec<BatchId>) {
     ids.sort_unstable();
     let kept = writer
         .manifest

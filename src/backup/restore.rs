@@ -15,10 +15,11 @@ use tokio::time::{Instant, sleep};
 use crate::backup::chunks::ChunkReader;
 use crate::backup::error::BackupError;
 use crate::backup::image::{Contents, END, Image};
-use crate::backup::jobs::{Job, JobKind, JobState, Progress};
+use crate::backup::jobs::{Job, Progress};
 use crate::backup::manifest::Manifest;
 use crate::backup::placement;
 use crate::backup::reconcile::Reconciler;
+use crate::backup::restore_point::{Cut, find_restore_point};
 use crate::backup::service::Backups;
 use crate::backup::target::Target;
 use crate::catalog::namespaces::NamespaceCatalog;
@@ -40,7 +41,6 @@ use crate::model::namespace::NamespaceChange;
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
-use crate::ports::clock::format_wall_time;
 use crate::ports::store::Store;
 use crate::wire::{access_key, erasure, merge_handler, namespace};
 
@@ -50,7 +50,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RestorePoint {
-    /// The newest restorable time that is not after the request.
+    /// All changes up to the last completed round of archiving.
     Newest,
     At(WallTime),
     /// Every archived change, including those after the newest restorable time.
@@ -204,8 +204,15 @@ impl<'a> Restore<'a> {
         target: &Target,
         progress: &'a Progress,
     ) -> Result<String, BackupError> {
-        let (manifest, at) = find_restore_point(backups, job, request, target, progress).await?;
-        let restore = Box::pin(Self::prepare(backups, request, (target, &manifest), at, progress)).await?;
+        let (manifest, cut) = find_restore_point(backups, job, request.point, target, progress).await?;
+        let restore = Box::pin(Self::prepare(
+            backups,
+            request,
+            (target, &manifest),
+            &cut,
+            progress,
+        ))
+        .await?;
         let state = &backups.namespaces.restore;
         // Clients may have written since an earlier attempt opened the cluster.
         if state.id() == job.id.0 && state.check_complete().is_ok() {
@@ -242,11 +249,7 @@ impl<'a> Restore<'a> {
                     "the restore is incomplete, and repeating the command continues it: {error}"
                 )),
             })?;
-        let point = if request.point == RestorePoint::EndOfLog {
-            "the end of the archived log".to_owned()
-        } else {
-            format_wall_time(at.plus(1 << 12).wall())
-        };
+        let point = cut.description;
         Ok(match request.is_dry_run {
             true => format!("nothing was changed; compared with the state at {point}"),
             false => format!("restored the state at {point}"),
@@ -257,13 +260,11 @@ impl<'a> Restore<'a> {
         backups: &'a Backups,
         request: &'a RestoreRequest,
         source: (&Target, &Manifest),
-        at: Hlc,
+        &Cut { at, archived, .. }: &Cut,
         progress: &'a Progress,
     ) -> Result<Self, BackupError> {
         // The image stops growing before the node has to reject writes.
         let scratch = (backups.scratch.as_path(), 2 * backups.disk_reserve_bytes);
-        // The deletions of an erasure after the restorable range may not have been archived.
-        let archived = at.min(source.1.header.timeline.newest().unwrap_or_default());
         let mut erased = Vec::new();
         // A tenant may have been erased while the placement did not exist.
         for database in [Some(&backups.log.database), backups.global_database.as_ref()]
@@ -680,53 +681,6 @@ impl<'a> Restore<'a> {
         };
         execute(self.backups, principal, namespace, action).await
     }
-}
-
-/// Returns the manifest and the timestamp of the cut. If this cluster writes the backup, first waits
-/// for a recent time to be archived.
-async fn find_restore_point(
-    backups: &Backups,
-    job: &Job,
-    request: &RestoreRequest,
-    target: &Target,
-    progress: &Progress,
-) -> Result<(Manifest, Hlc), BackupError> {
-    let mut manifest = Manifest::load(target).await?;
-    let newest = manifest.header.timeline.newest();
-    // A later time could include the writes of an earlier attempt of this job.
-    let requested_at = Hlc::from_wall(job.requested_at);
-    let at = match request.point {
-        RestorePoint::EndOfLog if request.is_whole_cluster() => return Ok((manifest, END)),
-        RestorePoint::EndOfLog => return Ok((manifest, requested_at)),
-        RestorePoint::Newest => requested_at.min(newest.unwrap_or(END)),
-        RestorePoint::At(time) => Hlc::from_wall(time),
-    };
-    let may_be_archived =
-        backups.config(job.backup)?.region.is_some() && backups.namespaces.restore.check_complete().is_ok();
-    if Some(at) > newest && may_be_archived {
-        progress.start("archiving recent changes", 0);
-        let archiving = Box::pin(backups.submit(job.backup, JobKind::Create { snapshot: false })).await?;
-        let deadline = Instant::now() + 2 * RETRY_TIME;
-        while backups.jobs.get(archiving.id).await?.state == JobState::Running && Instant::now() < deadline {
-            sleep(RETRY_INTERVAL).await;
-        }
-        manifest = Manifest::load(target).await?;
-    }
-    if manifest.header.timeline.contains(at) {
-        return Ok((manifest, at));
-    }
-    let ranges: Vec<String> = manifest
-        .ranges()
-        .map(|(from, through)| format!("{from} to {through}"))
-        .collect();
-    Err(BackupError::Rejected(format!(
-        "the backup cannot be restored to that time, so nothing was changed: {}",
-        if ranges.is_empty() {
-            "it has no restore point yet".to_owned()
-        } else {
-            format!("use a time from {}", ranges.join(", or from "))
-        }
-    )))
 }
 
 /// Returns the scopes of the erasures that had not completed at `at`.

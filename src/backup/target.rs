@@ -90,7 +90,7 @@ impl Target {
         }
     }
 
-    fn describe(&self, path: &str) -> String {
+    pub(super) fn describe(&self, path: &str) -> String {
         format!("{}/{path}", self.location.to_string().trim_end_matches('/'))
     }
 
@@ -112,6 +112,8 @@ impl Target {
         match reading.await {
             Ok(bytes) => Ok(bytes),
             Err(object_store::Error::NotFound { .. }) => Err(BackupError::Missing(self.describe(path))),
+            // A disk reports an unreadable sector as `EIO`.
+            Err(error) if error.to_string().contains("(os error 5)") => Err(self.corrupt(path, error)),
             Err(error) => {
                 if let Some(end) = end
                     && self
@@ -196,7 +198,12 @@ impl Target {
 
     /// Reads a file that was written with [`Self::encode`].
     pub(super) async fn get_value<T: DeserializeOwned>(&self, path: &str) -> Result<T, BackupError> {
-        let plain = self.open_blob(path, 0, &self.get(path, None).await?)?;
+        self.decode(path, &self.get(path, None).await?)
+    }
+
+    /// Reverses [`Self::encode`].
+    pub(super) fn decode<T: DeserializeOwned>(&self, path: &str, stored: &[u8]) -> Result<T, BackupError> {
+        let plain = self.open_blob(path, 0, stored)?;
         codec::decode("its content", &plain).map_err(|error| self.corrupt(path, error))
     }
 }

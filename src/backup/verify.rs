@@ -10,6 +10,7 @@ use crate::backup::jobs::Progress;
 use crate::backup::manifest::Manifest;
 use crate::backup::target::Target;
 use crate::model::backup::{Batch, BatchKind};
+use crate::model::errors::RegionError;
 
 /// Maximum number of problems in the error message.
 const PROBLEMS_SHOWN_MAX: usize = 20;
@@ -37,10 +38,13 @@ pub(crate) async fn verify(
     }
     let current = Manifest::load(target).await?;
     if corrupt.iter().any(|(batch, _)| !current.batches.contains(batch)) {
-        return Err(BackupError::Rejected(
-            "the backup was pruned during the verification: try again".to_owned(),
-        ));
+        let changed = RegionError::unavailable("the backup was pruned or repaired during the verification");
+        return Err(changed.into());
     }
+    let count = corrupt.len();
+    // No listed restore point needs these snapshots and logs.
+    corrupt.retain(|(batch, _)| batch.kind == BatchKind::Chunks || !current.is_bypassed(batch.id));
+    let bypassed = count - corrupt.len();
     let mut problems: Vec<String> = corrupt.into_iter().map(|(_, problem)| problem).collect();
     let missing = referenced.difference(&stored).count();
     if missing > 0 && problems.is_empty() {
@@ -49,19 +53,18 @@ pub(crate) async fn verify(
              `atoll backup restore --dry-run` shows whether a restore point needs them"
         ));
     }
-    problems.extend(
-        Manifest::check_copy(target)
-            .await
-            .err()
-            .map(|error| error.to_string()),
-    );
+    problems.extend(current.check_copies(target).await?);
     if manifest.header.timeline.newest().is_none() {
         problems.push("the first backup has not finished, so nothing is restorable yet".to_owned());
     }
     match problems.len() {
+        0 if bypassed > 0 => Ok(format!(
+            "all restore points in `atoll backup list` are intact; they exclude those that need any of \
+             {bypassed} damaged batches"
+        )),
         0 => Ok(format!("all {} batches are intact", manifest.batches.len())),
-        1 => Err(BackupError::Rejected(problems.concat())),
-        count => Err(BackupError::Rejected(format!(
+        1 => Err(BackupError::Damaged(problems.concat())),
+        count => Err(BackupError::Damaged(format!(
             "found {count} problems:\n{}",
             problems[..count.min(PROBLEMS_SHOWN_MAX)].join("\n")
         ))),

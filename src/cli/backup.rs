@@ -8,7 +8,7 @@ use hyper::Method;
 use indicatif::{HumanBytes, HumanDuration, ProgressBar};
 use tokio::time::{Instant, sleep};
 
-use crate::api::v1::cluster::backups::{Backup, BackupJob, BackupJobs, Backups, JobProgress};
+use crate::api::v1::cluster::backups::{Backup, BackupJob, BackupJobs, Backups, ColdStoreOwner, JobProgress};
 use crate::backup::{self, Progress, Target};
 use crate::cli::client::{Client, Request, RequestPath};
 use crate::cli::client_command::Context;
@@ -36,7 +36,7 @@ pub(crate) enum BackupCommand {
     Create {
         #[command(flatten)]
         job: JobArgs,
-        /// Also take a new base snapshot, which makes later restores faster
+        /// Also verify and repair the backup, and take a new base snapshot
         #[arg(long)]
         snapshot: bool,
     },
@@ -53,6 +53,17 @@ pub(crate) enum BackupCommand {
         /// Read the backup in this regions.toml directly, without a running cluster
         #[arg(long, value_name = "FILE", conflicts_with = "no_wait")]
         config: Option<PathBuf>,
+    },
+    /// Make this cluster the owner of a backup's target, and add a restore point
+    #[command(
+        after_help = "Needed only if this cluster replaces the owner, as after restoring disk snapshots. Never claim production's backup from a clone."
+    )]
+    Claim {
+        #[command(flatten)]
+        job: JobArgs,
+        /// Take the target from its current owner, whose restore points then expire normally
+        #[arg(long)]
+        force: bool,
     },
     /// Remove the restore points that are older than retention_ms
     Prune {
@@ -141,6 +152,7 @@ pub(crate) async fn run(command: BackupCommand, context: &mut Context) -> Result
         BackupCommand::Create { job, snapshot } => {
             start(&job, "create", &[flag("snapshot", snapshot)], context).await
         }
+        BackupCommand::Claim { job, force } => start(&job, "claim", &[flag("force", force)], context).await,
         BackupCommand::Prune { job, repack } => {
             start(&job, "prune", &[flag("repack", repack)], context).await
         }
@@ -223,6 +235,22 @@ async fn restore(args: &RestoreArgs, context: &mut Context) -> Result<Outcome, C
         flag("skip_access_keys", args.skip_access_keys),
     ];
     start(&args.job, "restore", &query, context).await
+}
+
+/// Runs `storage claim`.
+pub(super) async fn claim_cold_store(force: bool, context: &mut Context) -> Result<Outcome, CliError> {
+    let path = RequestPath::new("/v1/cluster/storage/claim").query_optional("force", force.then_some("true"));
+    let request = Request::new(Method::POST, path).with_timeout(LIST_TIMEOUT);
+    let owner: ColdStoreOwner = context
+        .connection
+        .client()?
+        .send_json(request, "claim the cold store")
+        .await?;
+    context.show(
+        &owner,
+        &format!("this cluster owns the cold store of {}", owner.region),
+    )?;
+    Ok(Outcome::Success)
 }
 
 /// Returns the index of the backup that the arguments select.
@@ -413,6 +441,16 @@ fn describe_backup(backup: &Backup) -> String {
     let counted = |count: usize, noun| (count > 0).then(|| text::plural(count as u64, noun));
     add("to copy", counted(backup.pending_partitions, "partition"));
     add("missing", counted(backup.missing_chunks, "object chunk"));
+    add("verified", backup.verified_at.clone());
+    for (name, values) in [
+        ("damaged", &backup.damaged),
+        ("quarantined", &backup.quarantined),
+        ("warning", &backup.warnings),
+    ] {
+        for value in values {
+            add(name, Some(value.clone()));
+        }
+    }
     lines.join("\n")
 }
 

@@ -4,6 +4,7 @@ use clap::Subcommand;
 use indicatif::HumanBytes;
 
 use crate::api::v1::cluster::storage::{RegionStorage, TierBytes};
+use crate::cli::backup::claim_cold_store;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
 use crate::cli::text;
@@ -16,13 +17,26 @@ pub(crate) enum StorageCommand {
         after_help = "Shows the region of the --endpoint node, as of its latest background scans. The exit code is 0 if all nodes, disks and stripes are healthy and the cold store is available."
     )]
     Status,
+    /// Make this cluster the owner of the region's cold store
+    #[command(
+        after_help = "Needed only if this cluster replaces the owner, as after restoring disk snapshots. Never claim production's cold store from a clone."
+    )]
+    Claim {
+        /// Take the store from its current owner; data that only that owner uses can then be deleted
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 /// Runs `storage`.
-pub(crate) async fn run(
-    StorageCommand::Status: StorageCommand,
-    context: &mut Context,
-) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: StorageCommand, context: &mut Context) -> Result<Outcome, CliError> {
+    match command {
+        StorageCommand::Status => status(context).await,
+        StorageCommand::Claim { force } => claim_cold_store(force, context).await,
+    }
+}
+
+async fn status(context: &mut Context) -> Result<Outcome, CliError> {
     let (json, storage) = context.connection.client()?.storage().await?;
     let problems = problems(&storage);
     let mut sections = vec![summary(&storage), tiers(&storage.tiers), disks(&storage)];

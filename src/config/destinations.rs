@@ -77,6 +77,8 @@ pub struct BackupConfig {
     pub interval: Duration,
     /// Interval between base snapshots of each partition.
     pub snapshot_interval: Duration,
+    /// Interval between automatic verifications, which read the whole backup.
+    pub verify_interval: Duration,
     /// Time for which restore points are kept.
     pub retention: Duration,
 }
@@ -97,6 +99,7 @@ pub(super) struct RawBackup {
     ca_file: Option<PathBuf>,
     interval_ms: Option<Spanned<i64>>,
     snapshot_interval_ms: Option<Spanned<i64>>,
+    verify_interval_ms: Option<Spanned<i64>>,
     retention_ms: Option<Spanned<i64>>,
 }
 
@@ -261,6 +264,7 @@ impl Source<'_> {
             self.number(field, raw.as_ref(), 500..=36_500 * DAY_MS, default)
                 .map(Duration::from_millis)
         };
+        let snapshot_interval = duration("backup.snapshot_interval_ms", &raw.snapshot_interval_ms, DAY_MS)?;
         Ok(BackupConfig {
             name: self.text_field("backup.name", &raw.name)?,
             target: BackupTarget {
@@ -274,7 +278,11 @@ impl Source<'_> {
             region: region.filter(|_| !raw.read_only),
             placement: placement.filter(|name| !name.is_global()),
             interval: duration("backup.interval_ms", &raw.interval_ms, 30_000)?,
-            snapshot_interval: duration("backup.snapshot_interval_ms", &raw.snapshot_interval_ms, DAY_MS)?,
+            snapshot_interval,
+            verify_interval: match &raw.verify_interval_ms {
+                Some(_) => duration("backup.verify_interval_ms", &raw.verify_interval_ms, DAY_MS)?,
+                None => snapshot_interval,
+            },
             retention: duration("backup.retention_ms", &raw.retention_ms, 7 * DAY_MS)?,
         })
     }

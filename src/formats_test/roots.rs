@@ -29,6 +29,9 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<backup::batch::Blob>();
     sampler.add::<backup::manifest::Reference>();
     sampler.add::<backup::manifest::Root>();
+    sampler.add::<model::backup_state::BackupState>();
+    sampler.add::<model::ownership::Owner>();
+    sampler.add::<model::ownership::Site>();
     sampler.add::<catalog::dns_drains::DnsDrain>();
     sampler.add::<coordinator::departure_survey::UnshippedRange>();
     sampler.add::<coordinator::elections::Reservation>();

@@ -20,6 +20,12 @@ pub struct BatchId {
 }
 
 impl BatchId {
+    /// Returns the part that all IDs of one writer share until that writer reopens the backup.
+    #[must_use]
+    pub fn writer(self) -> u32 {
+        (self.random >> 32) as u32
+    }
+
     /// Returns whether a directory name has the form of an ID.
     #[must_use]
     pub fn is_name(name: &str) -> bool {
@@ -90,6 +96,20 @@ impl Timeline {
         self.ranges
             .iter()
             .any(|(from, through)| (from..=through).contains(&&at))
+    }
+
+    /// Returns the earliest start of the next range, or `None` if the last range can be extended.
+    #[must_use]
+    pub fn next_start(&self) -> Option<Hlc> {
+        self.next_from
+    }
+
+    /// Ends the last range at `limit` if a fast clock has extended it further. No archived change
+    /// may follow `limit`.
+    pub fn limit(&mut self, limit: Hlc) {
+        if let (None, Some((from, through))) = (self.next_from, self.ranges.last_mut()) {
+            *through = limit.min(*through).max(*from);
+        }
     }
 
     /// Records that some changes up to `through` are only available as part of a snapshot.

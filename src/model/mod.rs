@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod backup;
+pub mod backup_state;
 pub mod binding;
 pub mod bucket;
 pub mod change;
@@ -33,6 +34,7 @@ pub mod namespace;
 pub mod network;
 pub mod notification;
 pub mod object;
+pub mod ownership;
 pub mod pack;
 pub mod partition;
 pub mod partition_set;

@@ -16,6 +16,7 @@ use crate::maintenance::reclaim;
 use crate::maintenance::watch::LagObserver;
 use crate::model::errors::RegionError;
 use crate::node::bootstrap::{Joined, join_region};
+use crate::node::cold;
 use crate::node::peers::stored_pauses;
 use crate::node::placements::{HostParts, PlacementHost};
 use crate::node::ports::NodePorts;
@@ -131,9 +132,10 @@ impl Assembly {
     pub async fn start(
         cluster: &ClusterConfig,
         identity: &Identity,
-        ports: NodePorts,
+        mut ports: NodePorts,
         hooks: NodeHooks,
     ) -> Result<Self, StartError> {
+        let cold = cold::attach(cluster, identity.region, &mut ports).await?;
         let subtrees = Subtrees::new(&ports.supervisor);
         let joined = join_region(cluster, identity, &ports).await?;
         let handles = Arc::new(load_handles(cluster, identity, &ports, &joined)?);
@@ -177,8 +179,9 @@ impl Assembly {
             &coordinator,
             &objects,
             raft.as_ref(),
-            &ports.scratch,
-        );
+            &ports,
+            cold.as_deref(),
+        )?;
         let metrics = wiring::metrics::bind(&handles, hooks.render_metrics);
         let surface = wiring::api::build(
             cluster,
@@ -225,6 +228,7 @@ impl Assembly {
         consumers.feeds.start(&subtrees.feeds);
         consumers.sinks.start(&subtrees.feeds);
         consumers.backups.start(&subtrees.backup);
+        wiring::consumers::start_sites(cluster, &consumers.backups, &subtrees.backup);
         let host = ports.placements.clone().zip(joined.peers.placement_networks());
         let host = host.map(|(storage, networks)| {
             PlacementHost::start(HostParts {
@@ -236,6 +240,7 @@ impl Assembly {
                 handles: Arc::clone(&handles),
                 coordinator: Arc::clone(&coordinator),
                 surface: surface.clone(),
+                sites: Arc::clone(&consumers.backups.sites),
             })
         });
         if let Some(host) = &host {

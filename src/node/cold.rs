@@ -8,13 +8,14 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use tokio::time::timeout;
 
-use crate::backup::S3ColdStore;
+use crate::backup::{OwnedColdStore, S3ColdStore};
 use crate::config::ClusterConfig;
 use crate::model::chunk::{ChunkId, ChunkScope};
-use crate::model::ids::NodeId;
+use crate::model::ids::{NodeId, RegionId};
 use crate::model::placement::CopyId;
 use crate::model::storage_class::Tier;
 use crate::node::options::NodeOptions;
+use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
 use crate::ports::cold::{ColdError, ColdTier};
 use crate::ports::store::Store;
@@ -25,15 +26,15 @@ use crate::storage::partition::ReadError;
 const CHECKED_FILE: &str = "cold-tier";
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Opens the cold tier, if the region has one. `stores` holds the catalogs of the node's engines,
+/// Checks the cold tier, if the region has one. `stores` holds the catalogs of the node's engines,
 /// each with its copy of a placement, or `None` for the global engine.
 ///
 /// The store is contacted only if its settings have changed, so an outage cannot prevent a restart.
-pub(super) async fn open(
+pub(super) async fn validate(
     cluster: &ClusterConfig,
     options: &NodeOptions,
     stores: &[(Option<CopyId>, Arc<dyn Store>)],
-) -> Result<Option<ColdTier>, StartError> {
+) -> Result<(), StartError> {
     let Some(config) = &cluster.region(&options.region)?.cold else {
         for (_, store) in stores {
             if PackCatalog(store.as_ref())
@@ -43,7 +44,7 @@ pub(super) async fn open(
                 return Err(StartError::ColdTierInUse);
             }
         }
-        return Ok(None);
+        return Ok(());
     };
     let store = S3ColdStore::open(&config.target, cluster.cluster, options.region).await?;
     let tier = ColdTier::new(Arc::new(store));
@@ -65,7 +66,23 @@ pub(super) async fn open(
         // Without the file, the next start repeats the check.
         let _ = tokio::fs::write(file, hash).await;
     }
-    Ok(Some(tier))
+    Ok(())
+}
+
+/// Gives the global engine's ports the configured cold store, which placements inherit. The store
+/// is read-only until it is [claimed](OwnedColdStore::claim).
+pub(super) async fn attach(
+    cluster: &ClusterConfig,
+    region: RegionId,
+    ports: &mut NodePorts,
+) -> Result<Option<Arc<OwnedColdStore>>, StartError> {
+    let (None, Some(config)) = (&ports.parent, &cluster.region(&region)?.cold) else {
+        return Ok(None);
+    };
+    let store = S3ColdStore::open(&config.target, cluster.cluster, region).await?;
+    let store = Arc::new(OwnedColdStore::new(store));
+    ports.cold = Some(ColdTier::new(Arc::<OwnedColdStore>::clone(&store)));
+    Ok(Some(store))
 }
 
 /// The path of a cold pack, and the range of one of its chunks.

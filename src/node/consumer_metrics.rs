@@ -62,6 +62,21 @@ fn render_backups_and_sinks(page: &mut Page, node: &Handles) {
             "backup_missing_chunks",
             samples("backup", backups, |counts| get(&counts.missing_chunks)),
         );
+    page.help("Batches of a backup that have a missing or corrupt file")
+        .gauges(
+            "backup_damaged_batches",
+            samples("backup", backups, |counts| get(&counts.damaged_batches)),
+        );
+    page.help("Unix time of a backup's last automatic verification; 0 on nodes that do not write the backup")
+        .gauges(
+            "backup_verified_timestamp_seconds",
+            samples("backup", backups, |counts| get(&counts.verified_at_ms) / 1000),
+        );
+    page.help("Repairs of a backup that this node has started")
+        .counters(
+            "backup_repairs",
+            samples("backup", backups, |counts| counts.repairs.get()),
+        );
     page.help("Bytes that this node has added to a backup").counters(
         "backup_written_bytes",
         samples("backup", backups, |counts| counts.written_bytes.get()),

@@ -93,6 +93,7 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         supported_level: FeatureLevel::LATEST,
         start_empty: false,
         scratch: std::env::temp_dir(),
+        fingerprint: crate::storage::Fingerprint::default(),
         // Skips confirming the replica ID with other regions.
         is_replica_id_confirmed: true,
         new_incarnation: false,

@@ -15,7 +15,7 @@ use crate::ports::entropy::Entropy;
 use crate::ports::link::Network;
 use crate::ports::shards::ShardStore;
 use crate::ports::store::{Committer, Store};
-use crate::storage::Database;
+use crate::storage::{Database, Fingerprint};
 use crate::supervision::Supervisor;
 use crate::telemetry::tracer::TraceOptions;
 
@@ -34,7 +34,7 @@ pub struct NodePorts {
     pub chunks: Arc<dyn ChunkStore>,
     /// This node's open store of erasure-coded shards.
     pub shards: Arc<dyn ShardStore>,
-    /// The region's cold tier, if it has one.
+    /// The region's cold tier. A cold store in the configuration replaces it when the node starts.
     pub cold: Option<ColdTier>,
     /// Transport for connections to and from other nodes.
     pub network: Arc<dyn Network>,
@@ -62,6 +62,8 @@ pub struct NodePorts {
     pub audit: Option<Arc<AuditLog>>,
     /// Directory for the temporary files of backups and restores. Created on demand.
     pub scratch: PathBuf,
+    /// Distinguishes the data directory from its copies.
+    pub fingerprint: Fingerprint,
     /// Storage for the engines of placements. If `None`, no such engines are started.
     pub placements: Option<Arc<dyn PlacementStorage>>,
     /// The node's global engine, if these are the ports of a placement's engine.

@@ -28,13 +28,13 @@ use crate::node::start_error::{StartError, with_component};
 use crate::node::wiring::net::{bind, https_certificate, rebind, watch_disks, watch_threads};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::{Clock as _, SystemClock};
-use crate::ports::cold::ColdTier;
 use crate::ports::entropy::SystemEntropy;
 use crate::ports::error_chain;
 use crate::ports::link::Network as _;
 use crate::ports::store::{Store, StoreError};
 use crate::storage::{
-    CommitterThread, Disks, FileChunks, FileShards, Identity, RocksStore, permissions, read as read_identity,
+    CommitterThread, Disks, FileChunks, FileShards, Fingerprint, Identity, RocksStore, permissions,
+    read as read_identity,
 };
 use crate::supervision::Supervisor;
 use crate::transport::QuicNetwork;
@@ -55,7 +55,6 @@ struct NodeResources {
     chunks: Arc<FileChunks>,
     shards: Arc<FileShards>,
     disks: Disks,
-    cold: Option<ColdTier>,
     placements: Arc<DiskStorage>,
     encryption: Option<Arc<Encryption>>,
     identity: Identity,
@@ -135,7 +134,7 @@ impl Node {
 
         let metrics = Arc::new(NodeMetrics::default());
         let store: Arc<dyn Store> = Arc::<RocksStore>::clone(&opened.store);
-        let cold = cold::open(cluster, &options, &[(None, Arc::clone(&store))]).await?;
+        cold::validate(cluster, &options, &[(None, Arc::clone(&store))]).await?;
         let committer = CommitterThread::start(store, Arc::<NodeMetrics>::clone(&metrics));
         let committer = Arc::new(with_component("the committer", committer)?);
         let audit = Arc::new(with_component(
@@ -158,7 +157,6 @@ impl Node {
             chunks: opened.chunks,
             shards: opened.shards,
             disks: opened.disks,
-            cold,
             identity: opened.identity,
             committer,
             metrics,
@@ -230,7 +228,7 @@ impl Node {
             .iter()
             .flat_map(|running| running.assembly.handles().engines.running());
         stores.extend(engines.map(|engine| (Some(engine.copy), Arc::clone(&engine.handles.database.store))));
-        let cold = cold::open(cluster, &resources.options, &stores).await?;
+        cold::validate(cluster, &resources.options, &stores).await?;
         let (disks, configured) = (
             resources.disks.clone(),
             cluster.node(&resources.options.node)?.1.disks.clone(),
@@ -239,7 +237,6 @@ impl Node {
             "the disks",
             tokio::task::spawn_blocking(move || disks.configure(&configured)).await,
         )??;
-        resources.cold = cold;
         Ok(())
     }
 
@@ -344,7 +341,7 @@ impl NodeResources {
             // the new components.
             chunks: Arc::<FileChunks>::clone(&self.chunks),
             shards: Arc::<FileShards>::clone(&self.shards),
-            cold: self.cold.clone(),
+            cold: None,
             network: Arc::<QuicNetwork>::clone(&network),
             blocking: BlockingWork::Threads,
             raft_entries_kept: limits::RAFT_ENTRIES_RETAINED,
@@ -356,6 +353,7 @@ impl NodeResources {
             access,
             audit: Some(Arc::clone(&self.audit)),
             scratch: self.options.data.join(SCRATCH_DIRECTORY),
+            fingerprint: with_component("the data directory", Fingerprint::read(&self.options.data))?,
             placements: Some(Arc::<DiskStorage>::clone(&self.placements)),
             parent: None,
         };

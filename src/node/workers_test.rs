@@ -109,6 +109,8 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("feeds/consumers", Worker, false, Nothing),
     ("feeds/sink", Worker, false, FullNode),
     ("backup/jobs", Worker, false, FullNode),
+    ("backup/sites", Worker, false, FullNode),
+    ("backup/targets", Worker, false, FullNode),
     ("backup/archive", Worker, false, FullNode),
 ];
 

@@ -17,6 +17,7 @@ pub mod compression;
 mod database;
 mod disk_reserve;
 pub(crate) mod disks;
+mod fingerprint;
 pub mod group_rebuild;
 pub mod group_split;
 mod identity;
@@ -58,6 +59,7 @@ pub use committer::NoopCommitObserver;
 pub use committer::{CommitObserver, CommitReport, CommitterThread};
 pub use database::Database;
 pub use disks::{DiskError, Disks, PLACEMENTS_DIRECTORY};
+pub use fingerprint::Fingerprint;
 pub use identity::{
     ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation, check_format,
     check_or_create, read,

@@ -108,6 +108,10 @@ impl<N: Ord + Clone, T: Default> ByName<N, T> {
 pub struct BackupCounts {
     /// Unix time of the newest restorable point.
     pub restorable_through_ms: AtomicU64,
+    /// Unix time at which the last automatic verification finished.
+    pub verified_at_ms: AtomicU64,
+    pub damaged_batches: AtomicU64,
+    pub repairs: Counter,
     pub size_bytes: AtomicU64,
     pub missing_chunks: AtomicU64,
     pub written_bytes: Counter,

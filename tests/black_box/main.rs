@@ -61,6 +61,7 @@ mod rollbacks;
 mod scripts;
 mod splits;
 mod supervised;
+mod targets;
 mod traces;
 mod wan;
 mod workers;

@@ -264,6 +264,8 @@ def faults(sandbox):
     source.stop_and_verify()
     packs = sorted(target.glob("batches/*/*.pack"))
     snapshot, chunks = packs[0], max(packs, key=os.path.getsize)
+    # The copy would replace a corrupt manifest.
+    (target / "manifest.copy").unlink()
     for name, file, inject, causes in (
         ("corrupt-manifest", target / "manifest", flip_byte, ("is corrupt", target / "manifest")),
         ("corrupt-snapshot", snapshot, flip_byte, ("is corrupt", snapshot)),

@@ -309,7 +309,7 @@ class ColdStore:
 
     def sizes(self, prefix=""):
         listing = self.s3.list_objects_v2(Bucket="backups", Prefix=f"atoll/{prefix}")
-        return {entry["Key"]: entry["Size"] for entry in listing.get("Contents", [])}
+        return {entry["Key"]: entry["Size"] for entry in listing.get("Contents", []) if not entry["Key"].endswith("/owner")}
 
     @contextlib.contextmanager
     def frozen(self):

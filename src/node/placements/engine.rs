@@ -166,6 +166,7 @@ impl EngineSlot {
         let list = host.handles.peers.list();
         let nodes = |region| Some((region, list.entry(&region)?.nodes.clone()));
         let parent = Arc::new(ParentEngine {
+            sites: Arc::clone(&self.host.sites),
             id: self.id,
             handles: Arc::clone(&host.handles),
             coordinator: Arc::clone(&host.coordinator),

@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use super::engine::{Engine, EngineSlot};
 use super::storage::PlacementStorage;
 use crate::api::ApiService;
+use crate::backup::Sites;
 use crate::config::ClusterConfig;
 use crate::model::placement::{Placement, PlacementName};
 use crate::node::assemble::NodeHooks;
@@ -61,6 +62,7 @@ pub(crate) struct HostParts {
     pub(crate) networks: PlacementNetworks,
     pub(crate) handles: Arc<Handles>,
     pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) sites: Arc<Sites>,
     pub(crate) surface: ApiService,
 }
 

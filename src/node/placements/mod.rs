@@ -17,6 +17,7 @@ mod storage;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::backup::Sites;
 use crate::model::ids::NodeId;
 use crate::model::placement::PlacementId;
 use crate::model::region_list::RegionList;
@@ -34,6 +35,7 @@ pub struct ParentEngine {
     pub(crate) id: PlacementId,
     pub(crate) handles: Arc<Handles>,
     pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) sites: Arc<Sites>,
     /// The provisional region list of an engine without a recorded list. It contains all current
     /// members, so the engine starts empty only if none of them has data.
     pub(super) first_list: RegionList,

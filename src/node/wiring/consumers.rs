@@ -1,17 +1,19 @@
 //! Constructs the log consumers: change feeds, sinks and backups.
 
-use std::path::Path;
 use std::sync::Arc;
 
-use crate::backup::{Backups, Jobs};
+use crate::backup::{Backups, Jobs, OwnedColdStore, Sites};
 use crate::config::ClusterConfig;
 use crate::feeds::Feeds;
+use crate::node::ports::NodePorts;
+use crate::node::start_error::StartError;
 use crate::node::wiring::coordinator::{Coordinator, component};
 use crate::node::wiring::handles::Handles;
 use crate::node::wiring::replication::row_fetcher;
 use crate::objects::Objects;
 use crate::region::RaftHandles;
 use crate::sinks::Sinks;
+use crate::supervision::Supervisor;
 
 pub(crate) struct LogConsumers {
     pub(crate) feeds: Arc<Feeds>,
@@ -25,8 +27,9 @@ pub(crate) fn build(
     coordinator: &Coordinator,
     objects: &Objects,
     raft: Option<&RaftHandles>,
-    scratch: &Path,
-) -> LogConsumers {
+    ports: &NodePorts,
+    cold: Option<&OwnedColdStore>,
+) -> Result<LogConsumers, StartError> {
     let Coordinator {
         region_log: log,
         iam,
@@ -36,12 +39,22 @@ pub(crate) fn build(
     let (retention, frontier) = (cluster.replication.feed_retention, Arc::default());
     let (configs, objects) = (cluster.sinks.clone(), objects.clone());
     let placement = node.scope.placement;
+    let sites = match &node.parent {
+        Some(parent) => Arc::clone(&parent.sites),
+        None => Arc::new(Sites::new(
+            Arc::clone(log),
+            Arc::clone(iam),
+            Arc::clone(&node.entropy),
+            cluster.node(&node.identity.node)?.1,
+            ports.fingerprint,
+        )),
+    };
     let backups = Backups {
         scope: node.scope.clone(),
         placements: Arc::clone(&coordinator.placements),
         global_database: node.parent.as_ref().map(|parent| parent.handles.database.clone()),
         configs: cluster.backups.clone(),
-        scratch: scratch.to_owned(),
+        scratch: ports.scratch.clone(),
         disk_reserve_bytes: cluster.storage.disk_reserve_bytes,
         global_bucket_names: cluster.objects.global_names,
         namespaces: Arc::clone(&node.namespaces),
@@ -54,11 +67,23 @@ pub(crate) fn build(
         kms_keys: Arc::clone(&coordinator.kms_keys),
         objects: objects.clone(),
         fetcher: row_fetcher(node),
+        conditions: Arc::clone(&node.conditions),
+        cold_claim: cold.map(|cold| cold.claim(&sites, &node.conditions)),
+        sites,
         raft: raft.cloned(),
     };
-    LogConsumers {
+    Ok(LogConsumers {
         feeds: component!(Feeds: node.{scope, namespaces, consumers}, log, iam, retention, frontier, placement),
         sinks: component!(Sinks: node.{consumers, counters}, configs, log, iam, admitter, objects, placement),
         backups: Arc::new(backups),
+    })
+}
+
+/// Starts the workers that maintain the ownership of external targets, if any region writes to one.
+pub(crate) fn start_sites(cluster: &ClusterConfig, backups: &Backups, supervisor: &Supervisor) {
+    let has_targets = cluster.backups.iter().any(|backup| backup.region.is_some())
+        || cluster.regions().iter().any(|region| region.cold.is_some());
+    if has_targets && backups.scope.placement.is_none() {
+        backups.sites.start(supervisor);
     }
 }

@@ -98,10 +98,15 @@ function backups({ placement }) {
         ],
         "Written by": (backup) => backup.region ?? "Read-only",
         Size: (backup) => bytes(backup.size_bytes),
-        Restorable: ({ error, restorable, missing_chunks }) => [
+        Restorable: ({ error, restorable, missing_chunks, warnings }) => [
           error ?? (!restorable.length && "No restore point yet"),
           restorable.map(({ from, through }) => h("p", `${time(from)} to ${time(through)}`)),
           missing_chunks > 0 && badge(`${count(missing_chunks, "chunk")} missing`, "bad"),
+          warnings?.map((warning) => h("p.muted", warning)),
+        ],
+        Verified: ({ verified_at, damaged }) => [
+          h("p", verified_at ? time(verified_at) : "Not yet"),
+          damaged?.length > 0 && badge("damaged", "bad"),
         ],
         Actions: (backup) =>
           actions(

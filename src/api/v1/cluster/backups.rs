@@ -18,7 +18,8 @@ use crate::api::{path, responses};
 use crate::backup::{
     BackupError, Job, JobKind, Manifest, Report, RestorePoint, RestoreRequest, RestoreScope, Target,
 };
-use crate::config::{BackupConfig, BackupTarget};
+use crate::config::BackupConfig;
+use crate::model::errors::RegionError;
 use crate::ports::clock::{Clock as _, format_wall_time};
 
 const fn flag(name: &'static str, description: &'static str) -> Parameter {
@@ -56,6 +57,22 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Rewrites every file that contains any unused object data",
     )])
     .responses(202, "The job", json::<BackupJob>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/backups/{backup}/claim",
+        "Makes this cluster the owner of a backup's target, and adds a restore point.",
+        Handler::Operators("backup.claim", |api, http| Box::pin(claim(api, http))),
+    )
+    .query(&[flag("force", "Takes the target from its current owner")])
+    .responses(202, "The job", json::<BackupJob>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/storage/claim",
+        "Makes this cluster the owner of the region's cold store.",
+        Handler::Operators("storage.claim", |api, http| Box::pin(claim_cold_store(api, http))),
+    )
+    .query(&[flag("force", "Takes the cold store from its current owner")])
+    .responses(200, "The owner", json::<ColdStoreOwner>()),
     Endpoint::new(
         Post,
         "/v1/cluster/backups/{backup}/verify",
@@ -157,6 +174,17 @@ pub(crate) struct Backup {
     pub(crate) pending_partitions: usize,
     /// Number of chunks of object data that no reachable node had.
     pub(crate) missing_chunks: usize,
+    /// Time at which the last automatic verification finished.
+    pub(crate) verified_at: Option<String>,
+    /// Directories in `batches` that have a missing or corrupt file.
+    #[serde(default)]
+    pub(crate) damaged: Vec<String>,
+    /// Directories in `batches` that the manifest does not list. Each is deleted after a week.
+    #[serde(default)]
+    pub(crate) quarantined: Vec<String>,
+    /// Open problems, with advice.
+    #[serde(default)]
+    pub(crate) warnings: Vec<String>,
 }
 
 /// An inclusive range of restore points.
@@ -186,9 +214,9 @@ impl Backups {
 
 impl Backup {
     /// Reads the state of a backup from its target.
-    async fn read(target: &BackupTarget) -> Self {
+    async fn read(config: &BackupConfig) -> Self {
         let loaded: Result<_, BackupError> =
-            async { Manifest::load(&Target::open(target).await?).await }.await;
+            async { Manifest::load(&Target::open(&config.target).await?).await }.await;
         match loaded {
             Err(error) => Self {
                 error: Some(error.to_string()),
@@ -204,6 +232,15 @@ impl Backup {
                     .collect(),
                 pending_partitions: manifest.header.needs_snapshot.len(),
                 missing_chunks: manifest.header.missing_chunks.len(),
+                verified_at: manifest.state.verified_at.map(format_wall_time),
+                damaged: manifest.state.damaged.keys().map(ToString::to_string).collect(),
+                quarantined: manifest.state.quarantined.keys().cloned().collect(),
+                warnings: manifest
+                    .conditions(config.name)
+                    .into_iter()
+                    .flatten()
+                    .map(|condition| format!("{}: {}", condition.summary, condition.remedy))
+                    .collect(),
                 ..Self::default()
             },
         }
@@ -297,7 +334,7 @@ async fn describe(config: &BackupConfig, is_name_only: bool) -> Backup {
     let state = if is_name_only {
         Backup::default()
     } else {
-        Backup::read(&config.target).await
+        Backup::read(config).await
     };
     Backup {
         name: config.name.to_string(),
@@ -355,6 +392,39 @@ async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         },
     )
     .await
+}
+
+async fn claim(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let job = api
+        .backups
+        .claim(path::name(http.params[0])?, http.query.flag("force")?)
+        .await?;
+    Ok(responses::json_with_status(
+        StatusCode::ACCEPTED,
+        &BackupJob::new(api, job),
+    ))
+}
+
+/// The owner of a cold store.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ColdStoreOwner {
+    /// The region of this cluster that writes to the store.
+    pub(crate) region: String,
+}
+
+async fn claim_cold_store(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let region = api.identity.region.to_string();
+    let Some(claim) = &api.backups.cold_claim else {
+        let detail = format!(
+            "there is no cold store to claim in {region}: use a region that has one, and no placement"
+        );
+        return Err(RegionError::Conflict(detail).into());
+    };
+    claim
+        .take(http.query.flag("force")?)
+        .await
+        .map_err(RegionError::from)?;
+    Ok(responses::json(&ColdStoreOwner { region }))
 }
 
 async fn prune(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {

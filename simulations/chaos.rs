@@ -342,8 +342,8 @@ impl Chaos {
             if totals.is_some_and(|totals| totals.restarts > 0) {
                 world.recorder().reached("partition restarted");
             }
-            // A partition that failed too often is not restarted automatically, so restart the
-            // node.
+            // A partition that failed too often is suspended for a minute, which can outlast the
+            // run, so restart the node.
             let partitions = &handles.partitions;
             let stop_reason = |partition| partitions.read(partition, |view| view.stopped.clone());
             let stopped = partitions.ids().find_map(stop_reason);

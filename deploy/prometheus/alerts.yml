@@ -71,7 +71,7 @@ groups:
           runbook_url: docs/operations/alerts.md#atolllinkdown
 
       - alert: AtollAccessKeysStale
-        # A quarter of [auth] max_iam_age_ms.
+        # Applies only if [auth] max_iam_age_ms is set. Adjust it to a quarter of that limit.
         expr: atoll_iam_validity_remaining_seconds < 6 * 3600
         for: 1m
         labels: {severity: page}

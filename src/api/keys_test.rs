@@ -1,12 +1,13 @@
 //! Tests of the access key lifecycle through the HTTP API.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::api::access_test::{AuthServer, MAX_IAM_AGE, id_of, start_with};
+use crate::api::access_test::{AuthServer, MAX_IAM_AGE, START_SECONDS, id_of, start_with};
+use crate::node::test_cluster::TestCluster;
 use crate::api::test_client::{REGIONS, TestServer, token};
 use crate::auth;
 use crate::catalog::access::AccessRules;
@@ -171,10 +172,33 @@ async fn isolated_region_rejects_keys_after_max_iam_age() {
     assert_eq!(keys_good_for(), Duration::ZERO);
     let response = node.send(&key, "GET /v1/data").await;
     response.problem_containing(503, "unavailable", "max_iam_age_ms");
+    let probe = node.send("", "GET /health/region").await.expect(503);
+    assert!(String::from_utf8_lossy(&probe.body).contains("max_iam_age_ms"));
     // Operators can still log in with auth.key.
     node.send(&node.login, "GET /v1/data").await.expect(200);
     node.server.advance_peer_watermark(1);
     node.send(&key, "GET /v1/data").await.expect(200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn survivor_of_two_regions_accepts_keys_by_default_and_warns() {
+    let rules = AuthServer::start(None).await.server.node.handles().access.rules.clone();
+    let login = rules.auth_key.as_ref().unwrap().log_in(UNIX_EPOCH + Duration::from_secs(START_SECONDS));
+    let max_iam_age = TestCluster::two_regions().config().auth.max_iam_age;
+    let server = start_with(REGIONS, AccessRules { max_iam_age, ..rules }).await;
+    let node = AuthServer { server, login };
+    let key = node.key("role=writer").await;
+    let is_reported = async || {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let probe = node.send("", "GET /health/region").await.expect(200);
+        String::from_utf8_lossy(&probe.body).contains("may have revoked")
+    };
+    tokio::time::advance(Duration::from_secs(40 * 86_400)).await;
+    node.send(&key, "PUT /v1/data/shop/registers/k").await.expect(204);
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    assert!(is_reported().await);
+    node.server.advance_peer_watermark(1);
+    assert!(!is_reported().await);
 }
 
 #[tokio::test(start_paused = true)]

@@ -688,6 +688,8 @@ fn erasures_after(store: &dyn Store, at: Hlc) -> Result<Vec<Scope>, BackupError>
     let mut parts: Vec<(ErasureId, Part)> = iam_values::all(store, erasure::PENDING_PREFIX)?;
     parts.extend(iam_values::all(store, erasure::RECEIPT_PREFIX)?);
     let scopes = parts.into_iter().filter_map(|(_, part)| match part {
+        Part::Job(job) if job.is_repeat() => None,
+        Part::Receipt(receipt) if receipt.job.is_repeat() => None,
         Part::Job(job) => Some(job.scope),
         Part::Receipt(receipt)
             if receipt

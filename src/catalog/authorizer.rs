@@ -161,8 +161,8 @@ impl Authorizer {
     }
 
     /// Returns whether this node can validate access keys. The node must have a replica of all key
-    /// records. It must also have caught up with another region recently, because keys may have
-    /// been revoked there.
+    /// records. If `max_iam_age_ms` is set, it must also have caught up with another region within
+    /// that time, because keys may have been revoked there.
     pub fn can_validate_keys(&self) -> bool {
         self.groups.holds(SYSTEM_PARTITION) && self.keys_valid_for() != Some(Duration::ZERO)
     }
@@ -172,7 +172,21 @@ impl Authorizer {
     /// time.
     pub fn keys_valid_for(&self) -> Option<Duration> {
         let max_age = self.access.rules.max_iam_age;
-        if max_age.is_zero() || self.peers.voters().is_empty() {
+        if max_age.is_zero() {
+            return None;
+        }
+        Some(max_age.saturating_sub(self.keys_age()?))
+    }
+
+    /// Returns whether this node uses access keys, but rejects them because of `max_iam_age_ms`.
+    pub(crate) fn rejects_stale_keys(&self) -> bool {
+        self.access.rules.auth_key.is_some() && self.keys_valid_for() == Some(Duration::ZERO)
+    }
+
+    /// Returns the time since this node last had all key changes of another region, or `None` in a
+    /// single-region cluster.
+    pub(crate) fn keys_age(&self) -> Option<Duration> {
+        if self.peers.voters().is_empty() {
             return None;
         }
         let synced_at = self.partitions.read(SYSTEM_PARTITION, |view| {
@@ -181,6 +195,6 @@ impl Authorizer {
             // Count from startup if no peer has reported yet.
             synced_at.fold(self.access.started_at, Ord::max)
         });
-        Some(synced_at.plus(max_age).duration_since(self.clock.tick()))
+        Some(self.clock.tick().duration_since(synced_at))
     }
 }

@@ -179,8 +179,10 @@ async fn list(client: &Client, context: &mut Context) -> Result<Outcome, CliErro
 }
 
 fn summary(erasure: &Erasure) -> String {
+let effect = if erasure.repeat { "repeated after the restore of a disk snapshot".to_owned() } else {
+format!("{} deleted", text::plural(erasure.deleted_rows, "row")) };
     format!(
-        "{}  {}  {}  {}, {} deleted",
+        "{}  {}  {}  {}, {effect}",
         erasure.id,
         erasure.requested_at,
         erasure.state,
@@ -189,7 +191,6 @@ fn summary(erasure: &Erasure) -> String {
             erasure.key.as_deref(),
             erasure.prefix.as_deref()
         ),
-        text::plural(erasure.deleted_rows, "row"),
     )
 }
 

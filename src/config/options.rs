@@ -277,7 +277,7 @@ pub struct AuthOptions {
     /// burst size for all anonymous clients of a region combined. A rate of 0 means unlimited, and
     /// a burst of 0 means the same as the rate.
     pub anonymous_limit: Option<RateLimit>,
-    /// `max_iam_age_ms`, default 86,400,000 (one day), 0 to 2,592,000,000 (30 days): time that an
+    /// `max_iam_age_ms`, default 0, 0 to 2,592,000,000 (30 days): time that an
     /// isolated region keeps accepting its known access keys. After that it rejects them, because
     /// they may have been revoked. 0 means no limit.
     pub max_iam_age: Duration,

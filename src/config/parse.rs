@@ -120,7 +120,7 @@ impl Source<'_> {
             }),
         });
         let max_age = raw.max_iam_age_ms.as_ref();
-        let max_iam_age_ms = self.number("auth.max_iam_age_ms", max_age, 0..=30 * DAY_MS, DAY_MS)?;
+        let max_iam_age_ms = self.number("auth.max_iam_age_ms", max_age, 0..=30 * DAY_MS, 0)?;
         Ok(AuthOptions {
             anonymous: anonymous.transpose()?,
             anonymous_limit: self.anonymous_limit(raw)?,

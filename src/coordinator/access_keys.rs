@@ -10,6 +10,9 @@ use tokio::time::timeout;
 use crate::admission::Admission;
 use crate::auth::{AuthKey, new_key_id, new_secret};
 use crate::catalog::access::AccessCatalog;
+use crate::catalog::authorizer::Authorizer;
+use crate::health::conditions::Conditions;
+use crate::model::health::{Condition, Severity, Subject};
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::sessions::Sessions;
@@ -31,6 +34,8 @@ use crate::wire::access_key;
 
 /// Interval between checks for access key records that were tampered with and must be restored.
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Duration of an isolation after which missed revocations are reported. Outlasts a peer's restart.
+const STALE_KEYS_AGE: Duration = Duration::from_secs(15 * 60);
 /// Maximum wait for the changes covered by the caller's session token.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -70,6 +75,8 @@ pub(crate) struct AccessKeys {
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) access: Arc<AccessCatalog>,
+pub(crate) authorizer: Arc<Authorizer>,
+pub(crate) conditions: Arc<Conditions>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) iam: Arc<IamRecords>,
@@ -239,15 +246,28 @@ impl AccessKeys {
         if self.access.rules.auth_key.is_some() {
             Arc::clone(&self.access.rules.providers).start(supervisor);
             let schedule = Schedule::every(RESTORE_POLL_INTERVAL);
-            supervisor.spawn_periodic(Spec::new("access-keys"), schedule, self, Self::restore);
+            supervisor.spawn_periodic(Spec::new("access-keys"), schedule, self, Self::maintain);
         }
+    }
+
+    /// Reports whether the keys are stale, and restores modified key records.
+    async fn maintain(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        let is_stale = self.authorizer.keys_age() >= Some(STALE_KEYS_AGE);
+        let condition = (is_stale && self.authorizer.can_validate_keys()).then(|| Condition {
+            subject: Subject::Access,
+            severity: Severity::Warning,
+            summary: "this region is isolated and still accepts access keys that other regions may have revoked".to_owned(),
+            remedy: "Restore a link to another region. Until then, run `atoll key revoke` in this region too.".to_owned(),
+        });
+        self.conditions.set("access-keys", condition);
+        self.restore().await
     }
 
     /// Restores key records that were modified without `auth.key`.
     ///
     /// Running nodes still have the valid keys in memory, but nodes that start later would not.
     /// Only the leader of the system partition restores records.
-    async fn restore(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+    async fn restore(&self) -> Result<(), Failure> {
         if !self.groups.leads(SYSTEM_PARTITION) {
             return Ok(());
         }

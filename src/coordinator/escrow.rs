@@ -20,11 +20,12 @@ use crate::coordinator::executor::Executor;
 use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::reader::Reader;
 use crate::coordinator::regions::{RegionRoute, Regions};
+use crate::coordinator::rollback_survey::RollbackSurvey;
 use crate::coordinator::sessions::Sessions;
 use crate::coordinator::writer::Writer;
 use crate::model::access::Principal;
 use crate::model::errors::RegionError;
-use crate::model::ids::{Key, Namespace, RegionId, ReplicaId};
+use crate::model::ids::{Incarnation, Key, Namespace, RegionId, ReplicaId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::{RecordId, RecordType};
 use crate::model::region_list::MemberState;
@@ -70,6 +71,7 @@ pub(crate) struct Escrow {
     pub(crate) global_quorum: Arc<GlobalQuorum>,
     pub(crate) reader: Arc<Reader>,
     pub(crate) writer: Arc<Writer>,
+pub(crate) rollback_survey: Arc<RollbackSurvey>,
     pub(crate) transfers: Arc<Transfers>,
 }
 
@@ -435,15 +437,14 @@ impl Counter<'_> {
         for &region in &regions {
             // A successor that lost data may already have inherited and spent a departed region's
             // rights, so those rights stay frozen with the successor's.
-            let check = || match region == replica.region {
-                true => self.check_intact(region),
-                false => regions.iter().try_for_each(|other| self.check_intact(*other)),
+            let check = |lost| match region == replica.region {
+                true => self.check_intact(region, lost),
+                false => regions.iter().try_for_each(|other| self.check_intact(*other, lost)),
             };
             let inheriting = async {
-                check()?;
+                check(self.escrow.local_replica.lost_incarnation())?;
                 self.collect_changes_of(region).await?;
-                // The collected changes can reveal a rollback.
-                check()?;
+check(self.find_rollback(region).await?)?;
                 self.commit(Reclaim { region, sold: 0 }).await.map(drop)
             };
             result = result.and(Box::pin(inheriting).await);
@@ -451,11 +452,27 @@ impl Counter<'_> {
         result
     }
 
+    /// Returns the latest incarnation of this region that has lost data. Must follow
+    /// [`Self::collect_changes_of`], which reveals every rollback of a single-node region.
+    async fn find_rollback(&self, holder: RegionId) -> Result<Option<Incarnation>, RegionError> {
+        let survey = &self.escrow.rollback_survey;
+        if survey.raft.is_none() {
+            return Ok(self.escrow.local_replica.lost_incarnation());
+        }
+        let reason = match timeout(self.execution.remaining() / 2, survey.lost_incarnation()).await {
+            Ok(Ok(lost)) => return Ok(lost),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "this region is still checking for lost writes; try again".to_owned(),
+        };
+        Err(RegionError::unavailable(format!("the rights of {holder} are frozen, because {reason}")))
+    }
+
     /// Fails if a retired replica of `region` may have acknowledged decrements that are now lost.
-    fn check_intact(&self, region: RegionId) -> Result<(), RegionError> {
+    /// `local_loss` is the latest incarnation of this region that has lost data.
+    fn check_intact(&self, region: RegionId, local_loss: Option<Incarnation>) -> Result<(), RegionError> {
         let replica = self.replica();
         let lost = match region == replica.region {
-            true => self.escrow.local_replica.lost_incarnation(),
+            true => local_loss,
             false => self.escrow.peers.list().lost_incarnation(&region),
         };
         let is_suspect =

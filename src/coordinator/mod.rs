@@ -63,6 +63,7 @@ pub(crate) mod relay;
 pub(crate) mod replicas;
 pub(crate) mod replication_admin;
 pub(crate) mod response;
+pub(crate) mod rollback_survey;
 pub(crate) mod sessions;
 pub(crate) mod settings;
 pub(crate) mod settings_store;

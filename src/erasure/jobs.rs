@@ -1,5 +1,6 @@
 //! Starts erasures, reports their status, and records each region's cutoff and completion.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -138,6 +139,19 @@ impl Erasures {
         self.records.write(id, &parts, &[]).await?;
         parts.into_iter().for_each(|part| erasure.add(part));
         Ok(self.view(&erasure))
+    }
+
+    /// Durably records a [repeat](Job::is_repeat) of the completed erasures of `scope`.
+    pub(super) async fn repeat(&self, scope: Scope) -> Result<ErasureId, RegionError> {
+        let job = Job {
+            scope,
+            origin: self.records.identity.region,
+            requested_at: self.clock.now(),
+            regions: BTreeSet::new(),
+        };
+        let id = ErasureId::new(job.requested_at, self.entropy.next_u64());
+        self.records.write(id, &[Part::Job(job)], &[]).await?;
+        Ok(id)
     }
 
     /// Returns an erasure, or `None` if this region has no record of it.

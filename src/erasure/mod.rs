@@ -1,12 +1,13 @@
 //! The right to erasure: removes a key, a prefix or a tenant from every file of every node
 //! (decision 0071).
 //!
-//! An erasure is a set of replicated system records (`records`), which three workers on every node
+//! An erasure is a set of replicated system records (`records`), which the workers on every node
 //! advance. `model/erasure.rs` describes the protocol.
 //!
 //! - `jobs` records the region's cutoff and its completion.
 //! - `deleter` deletes the values in the partitions that this node leads.
 //! - `purger` removes the deleted values from this node's logs, chunks and files.
+//! - `repeater` repeats the erasures that a restored disk snapshot has undone.
 //!
 //! Every step is idempotent and records its result only afterward, so a restart repeats at most
 //! one step.
@@ -17,6 +18,7 @@ mod erasure_test;
 mod jobs;
 mod purger;
 mod records;
+mod repeater;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +29,7 @@ pub(crate) use deleter::Deleter;
 pub(crate) use jobs::{ErasureView, Erasures};
 pub(crate) use purger::Purger;
 pub(crate) use records::ErasureRecords;
+pub(crate) use repeater::{Repeater, track_rollbacks};
 
 use crate::supervision::{Backoff, Schedule, Spec, Supervisor};
 
@@ -41,7 +44,7 @@ const ON_DEMAND: Schedule = Schedule::every(Duration::MAX)
 
 /// Starts the workers. They are separate so that a long compaction delays neither the cutoffs nor
 /// the deletes of later erasures.
-pub(crate) fn start(erasures: Arc<Erasures>, deleter: Deleter, purger: Purger, supervisor: &Supervisor) {
+pub(crate) fn start(erasures: Arc<Erasures>, deleter: Deleter, purger: Purger, repeater: Repeater, supervisor: &Supervisor) {
     let [delete, purge] = [(); 2].map(|()| Arc::new(Notify::new()));
     let jobs = jobs::JobWorker {
         erasures,
@@ -57,4 +60,5 @@ pub(crate) fn start(erasures: Arc<Erasures>, deleter: Deleter, purger: Purger, s
     supervisor.spawn_worker(Spec::new("delete"), ON_DEMAND, move || deleter.clone());
     let purger = purger::PurgeWorker::new(purger, purge);
     supervisor.spawn_worker(Spec::new("purge"), ON_DEMAND, move || purger.clone());
+    supervisor.spawn_worker(Spec::new("repeat"), Schedule::every(POLL_INTERVAL), move || repeater.clone());
 }

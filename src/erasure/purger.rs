@@ -14,8 +14,9 @@ use tokio::time::{Instant, timeout};
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::replicas::Replicas;
 use crate::erasure::records::ErasureRecords;
+use crate::erasure::repeater::markers;
 use crate::model::chunk::{ChunkId, ChunkOwner};
-use crate::model::erasure::{Erasure, ErasureId, Keys, NodeProgress, Part, Scope, Stage, Vectors};
+use crate::model::erasure::{Erasure, ErasureId, Job, Keys, NodeProgress, Part, Scope, Stage, Vectors};
 use crate::model::ids::{Namespace, PartitionId};
 use crate::model::partition_set::PartitionScope;
 use crate::model::raft::RaftIndex;
@@ -86,7 +87,7 @@ impl Purger {
         let Some(barriers) = erasure.barriers() else {
             // An unreachable region can delay the barriers for days.
             if !round.has_hidden_conflicts {
-                self.clear_conflicts(&erasure.job.scope).await?;
+                self.clear_conflicts(&erasure.job).await?;
                 round.has_hidden_conflicts = true;
             }
             return Ok(false);
@@ -150,7 +151,7 @@ impl Purger {
             let blocker = "truncating the Raft log, which needs all nodes of the region";
             return Ok(Some(blocker.to_owned()));
         }
-        self.clear_conflicts(&erasure.job.scope).await?;
+        self.clear_conflicts(&erasure.job).await?;
         round.is_cleared = true;
         Ok(None)
     }
@@ -230,12 +231,11 @@ impl Purger {
     /// remain. A record does not name its key, so this applies only if all keys are erased.
     async fn clear_outcomes(&self, erasure: &Erasure) -> Result<bool, Failure> {
         let (job, mut is_clear) = (&erasure.job, true);
+        let confirmed = erasure.regions.get(&self.records.identity.region);
+        let confirmed_at = confirmed.map_or(job.requested_at, |region| region.confirmed_at);
+        let until = self.records.repeated_until(job).await?.unwrap_or(confirmed_at);
         for &partition in erasure.partitions.iter().filter(|_| job.scope.keys == Keys::All) {
-            let confirmed = erasure.regions.get(&self.records.identity.region);
-            let (namespace, until) = (
-                job.scope.namespace.clone(),
-                confirmed.map_or(job.requested_at, |region| region.confirmed_at),
-            );
+let namespace = job.scope.namespace.clone();
             let find = move |store: &dyn Store| erasable_outcomes(store, partition, &namespace, until);
             let outcomes = self.records.database.run(find).await??;
             is_clear &= outcomes.is_empty();
@@ -247,11 +247,12 @@ impl Purger {
         Ok(is_clear)
     }
 
-    async fn clear_conflicts(&self, scope: &Scope) -> Result<(), Failure> {
+    async fn clear_conflicts(&self, job: &Job) -> Result<(), Failure> {
+ let until = self.records.repeated_until(job).await?;
         let (database, mut rest) = (&self.records.database, Some(ConflictLogKey::full_range()));
         while let Some(range) = rest.take() {
-            let scope = scope.clone();
-            let find = move |store: &dyn Store| erasable_conflicts(store, &range, &scope);
+            let scope = job.scope.clone();
+            let find = move |store: &dyn Store| erasable_conflicts(store, &range, &scope, until);
             let deletions;
             (deletions, rest) = database.run(find).await??;
             if !deletions.is_empty() {
@@ -301,6 +302,8 @@ impl Purger {
             .database
             .run(move |store| store.shred(&rows))
             .await??;
+        let completed = markers(erasures.iter().map(|erasure| erasure.id));
+ self.records.commit_locally(completed).await?;
         for erasure in erasures {
             self.report(erasure, Stage::Compacted, "complete").await?;
         }

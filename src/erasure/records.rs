@@ -6,14 +6,15 @@ use std::sync::Arc;
 use crate::catalog::iam_values;
 use crate::coordinator::iam::IamRecords;
 use crate::model::access::Grant;
-use crate::model::erasure::{Erasure, ErasureId, Part, Receipt, Scope};
+use crate::model::erasure::{Erasure, ErasureId, Job, Part, Receipt, Scope};
 use crate::model::errors::RegionError;
+use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, NodeId, PartitionId, RegionId};
 use crate::model::record::RowId;
 use crate::model::region_list::MemberState;
 use crate::model::request::{Precondition, WriteRequest};
 use crate::model::rows::Row;
-use crate::ports::store::Store;
+use crate::ports::store::{Durability, Store, WriteSet, commit};
 use crate::region::Router;
 use crate::storage::Database;
 use crate::storage::partition::{ReadError, erasable_rows};
@@ -104,6 +105,25 @@ impl ErasureRecords {
     pub(super) fn receipt(&self, id: ErasureId) -> Result<Option<(ErasureId, Receipt)>, ReadError> {
         let parts = self.read(&format!("{RECEIPT_PREFIX}{id}"), None, 1, |_| true)?;
         Ok(parts.into_iter().find_map(as_receipt))
+    }
+
+    /// Returns the time at which the erasure that `job` repeats was completed, or `None` if `job` is
+    /// not a repeat. A repeat must keep the history of later writes.
+    pub(super) async fn repeated_until(&self, job: &Job) -> Result<Option<WallTime>, Failure> {
+        if !job.is_repeat() {
+            return Ok(None);
+        }
+        let read = |store: &dyn Store| iam_values::all(store, RECEIPT_PREFIX);
+        let receipts = self.database.run(read).await??.into_iter().filter_map(as_receipt);
+        let originals = receipts.filter(|(_, receipt)| receipt.job.scope == job.scope && !receipt.job.is_repeat());
+        let completed_at = originals.flat_map(|(_, receipt)| receipt.regions.into_values());
+        Ok(Some(completed_at.max().unwrap_or_default()))
+    }
+
+    /// Durably writes records that are not replicated.
+    pub(super) async fn commit_locally(&self, set: WriteSet) -> Result<(), Failure> {
+        commit(self.database.committer.as_ref(), set, Durability::Synced).await?;
+        Ok(())
     }
 
     fn read(

@@ -36,6 +36,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<coordinator::departure_survey::UnshippedRange>();
     sampler.add::<coordinator::elections::Reservation>();
     sampler.add::<coordinator::response::Response>();
+    sampler.add::<coordinator::rollback_survey::RollbackReport>();
     sampler.add::<health::status::StatusView>();
     sampler.add::<model::access::AccessKey>();
     sampler.add::<model::access::SealedSecret>();

@@ -47,6 +47,8 @@ pub struct HealthChecker {
     /// Empty in a placement engine.
     pub(crate) placements: Counterparts<StatusReporter>,
     pub(crate) pending_placements: PendingPlacements,
+    /// Returns whether the node has exceeded `auth.max_iam_age_ms`.
+    pub(crate) rejects_access_keys: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) resync_progress: Arc<Mutex<ResyncProgress>>,
     /// Limit on the total size of the partition logs.
     pub(crate) log_retention_bytes: u64,
@@ -162,6 +164,10 @@ impl HealthChecker {
     /// Returns the local failures that keep this node from serving all requests.
     fn local_blockers(&self) -> Vec<String> {
         let mut reasons = BTreeSet::new();
+        if (self.rejects_access_keys)() {
+            let reason = "all access keys are rejected after an isolation longer than max_iam_age_ms";
+            reasons.insert(reason.to_owned());
+        }
         reasons.extend(self.peers.list().departure_status(&self.identity.region));
         if let Err(error) = self.database.store.check_writable(0) {
             reasons.insert(format!("writes are rejected, but reads continue: {error}"));

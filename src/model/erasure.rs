@@ -100,10 +100,18 @@ pub struct Job {
     pub origin: RegionId,
     pub requested_at: WallTime,
     /// The regions that may have accepted writes before the request. Each of them needs a cutoff.
+    /// Empty for a [repeat](Self::is_repeat).
     pub regions: BTreeSet<RegionId>,
 }
 
 impl Job {
+    /// Returns whether the job repeats an erasure after a disk snapshot was restored. A repeat has no
+    /// cutoffs, so it deletes no rows and only purges logs and files.
+    #[must_use]
+    pub fn is_repeat(&self) -> bool {
+        self.regions.is_empty()
+    }
+
     #[must_use]
     pub fn is_visible_to(&self, admin: &Grant) -> bool {
         admin.name_of(&self.scope.namespace).is_some()

@@ -9,7 +9,7 @@ use crate::model::tick::Tick;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartDecision {
     Restart,
-    /// Leave the component stopped. Contains the number of recent failures that counted toward the
+    /// Suspend the component. Contains the number of recent failures that counted toward the
     /// restart limit.
     Stop(usize),
 }

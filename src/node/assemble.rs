@@ -416,6 +416,10 @@ fn load_handles(
         }),
     })?;
     handles.local_replica.load_declared_loss(ports.store.as_ref())?;
+    // A node with a full disk or a corrupt system record must still start.
+    if let Err(error) = crate::erasure::track_rollbacks(ports.store.as_ref(), &handles.identity) {
+        tracing::warn!(%error, "cannot track erasures; if this node was just restored from a snapshot, repeat the later erasures");
+    }
     if ports.new_incarnation {
         handles.local_replica.declare_loss(ports.store.as_ref())?;
     }

@@ -1,6 +1,7 @@
 //! Tests that a failed partition actor is restarted, and that repeated failures stop only that
 //! partition.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -21,6 +22,7 @@ use crate::ports::blocking::BlockingWork;
 use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Visit, WriteSet};
 use crate::storage::FailedWrite;
 use crate::supervision::ActivityState;
+use crate::wire::keys::row::RowKey;
 use crate::wire::messages::RewindReason;
 
 /// Panics on every receipt, to simulate a bug in a partition.
@@ -130,7 +132,7 @@ async fn failed_partition_restarts_from_store_without_affecting_others() {
     let failing: Vec<_> = failing.map(|status| (status.path, status.state)).collect();
     let path = format!("partitions/partition/{}", handle.partition());
     assert_eq!(failing, [(path, ActivityState::Running)]);
-    assert!(!handle.is_abandoned());
+    assert!(!handle.is_suspended());
 
     crash_actor(&handle);
     let stopped = until(async || node.partition_view(handle.partition()).stopped.is_some());
@@ -139,13 +141,17 @@ async fn failed_partition_restarts_from_store_without_affecting_others() {
         .unwrap();
     let reason = node.partition_view(handle.partition()).stopped.unwrap();
     assert!(reason.contains("most recently with: injected"), "{reason}");
-    // Dropping the replica of an abandoned partition must not block.
-    assert!(!handle.leave().await && handle.is_abandoned());
+    // Dropping the replica of a suspended partition must not block.
+    assert!(!handle.leave().await && handle.is_suspended());
     let (status, text) = call(&node, "PUT", "a").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(text.contains("has failed"), "{text}");
     assert_eq!(call(&node, "GET", "a").await.0, StatusCode::OK);
     assert_eq!(call(&node, "PUT", &other).await.0, StatusCode::NO_CONTENT);
+
+    tokio::time::sleep(Duration::from_millis(limits::PARTITION_RETRY_DELAY_MS)).await;
+    put_with_retry(&node, "a").await;
+    assert_eq!(node.partition_view(handle.partition()).stopped, None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -236,4 +242,29 @@ async fn partition_survives_panic_during_store_recovery() {
     let (status, text) = call(&node, "PUT", "a").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{text}");
     put_with_retry(&node, "a").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn partition_stopped_by_an_unreadable_row_resumes_without_a_restart() {
+    let node = TestCluster::single_node().start_isolated().await;
+    let id = partition(&node, "a").partition();
+    put_with_retry(&node, "a").await;
+    let range = RowKey::namespace_range(id, &"shop".parse().unwrap());
+    let mut corrupt = WriteSet::new();
+    let mut intact = WriteSet::new();
+    let mut visit = |key: &[u8], value: &[u8]| {
+        corrupt.put(Family::Rows, key, b"corrupt");
+        intact.put(Family::Rows, key, value);
+        ControlFlow::Break(())
+    };
+    let store = &node.handles().database.store;
+    store.scan(Family::Rows, &range.from, &range.to, &mut visit).unwrap();
+    store.write(&[corrupt], Durability::Synced).unwrap();
+    assert!(call(&node, "PUT", "a").await.0.is_server_error());
+    assert!(node.partition_view(id).stopped.is_some());
+
+    store.write(&[intact], Durability::Synced).unwrap();
+    tokio::time::sleep(Duration::from_millis(limits::PARTITION_RETRY_DELAY_MS)).await;
+    put_with_retry(&node, "a").await;
+    assert_eq!(node.partition_view(id).stopped, None);
 }

@@ -103,6 +103,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("erasure/jobs", Worker, false, Nothing),
     ("erasure/delete", Worker, false, Nothing),
     ("erasure/purge", Worker, false, Nothing),
+    ("erasure/repeat", Worker, false, Nothing),
     ("placements/host", Task, false, Nothing),
     ("placements/engine", Task, false, Needs::Placement),
     ("feeds/frontier", Worker, false, Nothing),

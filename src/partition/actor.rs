@@ -1,5 +1,5 @@
 //! The supervised actor of a partition. A failed partition restarts from its stored state without
-//! affecting other partitions. A partition that fails repeatedly is stopped and reported.
+//! affecting other partitions. A partition that fails repeatedly is suspended for a minute.
 //!
 //! Writes that a failed partition submitted to the committer may still be in flight. The partition
 //! is reloaded only after they succeed or fail, since it could otherwise reuse sequence numbers
@@ -69,6 +69,19 @@ struct PartitionActor {
     writer: Arc<tokio::sync::Mutex<()>>,
 }
 
+impl PartitionActor {
+    /// Returns whether the partition may start. A replica drop does not wait for a suspended
+    /// partition, so the suspension must last until the drop has finished.
+    fn end_suspension(&self) -> bool {
+        let mut is_suspended = self.handle.is_suspended.write();
+        if *is_suspended && !self.services.groups.is_dropping(self.handle.partition()) {
+            *is_suspended = false;
+            self.handle.apply_queue.allow_retry();
+        }
+        !*is_suspended
+    }
+}
+
 /// Closes the mailbox when the actor stops, fails or is dropped with its runtime.
 struct MailboxGuard(Arc<Mailbox<PartitionShell>>);
 
@@ -90,6 +103,9 @@ impl Actor for PartitionActor {
     ) -> Result<MailboxGuard, Failure> {
         let (services, partition) = (&self.services, self.handle.partition());
         let is_restart = activity.is_restart();
+        while !self.end_suspension() {
+ tokio::time::sleep(Duration::from_millis(limits::PARTITION_RESTART_DELAY_MS)).await;
+}
         // Lock before flushing, so that the flush covers every write of the failed instance.
         let writer = Arc::clone(&self.writer).lock_owned().await;
         if is_restart && !mutation::is_on(Mutation::RestartWithoutDrain) {
@@ -156,10 +172,10 @@ impl Supervised for PartitionActor {
             let reason =
                 format!("the partition failed {count} times within a minute, most recently with: {failure}");
             services.partitions.update(partition, |view| {
-                view.stopped = Some(format!("{reason}; restart the node"));
+                view.stopped = Some(format!("{reason}; it restarts in a minute"));
             });
-            self.handle.abandon();
-            return Directive::Escalate;
+            *self.handle.is_suspended.write() = true;
+            return Directive::RestartAfter(Duration::from_millis(limits::PARTITION_RETRY_DELAY_MS));
         }
         services.partitions.update(partition, |view| {
             view.write_failure = Some(format!("the partition failed and is restarting: {failure}"));

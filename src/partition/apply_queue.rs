@@ -26,7 +26,7 @@ const MEMORY_BYTES_MAX: usize = 8 * 1024 * 1024;
 const REREAD_BYTES_MAX: usize = 1024 * 1024;
 /// Approximate memory use of a decoded entry, excluding its payload.
 const ENTRY_OVERHEAD_BYTES: usize = 1024;
-/// Amount of log that a permanently stopped partition may keep from being purged. Beyond this, the
+/// Amount of log that a stopped partition may keep from being purged. Beyond this, the
 /// group stops on this node instead of filling the disk.
 const PINNED_BYTES_MAX: usize = 1024 * 1024 * 1024;
 
@@ -50,7 +50,7 @@ struct State {
     last: Option<RaftIndex>,
     /// The partition's stored applied index.
     written: Option<RaftIndex>,
-    /// Growth of the log since the partition stopped permanently.
+    /// Growth of the log while the partition was stopped, since it last applied an entry.
     pinned_bytes: usize,
     /// Reason that the group must restart and deliver the entries again.
     failure: Option<RaftApplyError>,
@@ -114,10 +114,16 @@ impl ApplyQueue {
         self.update(|state| {
             if state.pinned_bytes <= PINNED_BYTES_MAX {
                 state.clear();
-                (state.group, state.failure, state.pinned_bytes) = (Some(group), None, 0);
+                (state.group, state.failure) = (Some(group), None);
             }
             state.check()
         })
+    }
+
+    /// Lets the group start again for the retry of a stopped partition. The group stops again unless
+    /// the partition applies an entry.
+    pub(super) fn allow_retry(&self) {
+        self.update(|state| state.pinned_bytes = state.pinned_bytes.min(PINNED_BYTES_MAX));
     }
 
     /// Discards the queued entries because the group has stopped. The partition remains behind
@@ -187,7 +193,7 @@ impl ApplyQueue {
             if state.pinned_bytes > PINNED_BYTES_MAX {
                 self.fail(
                     state,
-                    "has stopped, so the Raft log cannot be purged; restart the node",
+                    "has stopped, so the Raft log cannot be purged",
                 );
             }
             state.check().map(|()| checkpoint.min(state.floor.clone()))
@@ -234,6 +240,7 @@ impl ApplyQueue {
             for entry in state.entries.drain(..count) {
                 state.memory_bytes -= memory_bytes(&entry);
                 state.floor = Some(entry.applied.clone());
+state.pinned_bytes = 0;
             }
         });
     }

@@ -44,7 +44,7 @@ const ENTRIES_PER_CHECK: u64 = 8;
 
 /// Reason that a partition does not accept writes.
 pub(super) enum BlockReason {
-    /// Stopped until the node restarts.
+    /// Stopped until the next retry.
     Stopped(String),
     /// Waiting for the store to recover. The state is then reloaded, unless it is known to be
     /// unchanged.

@@ -1,7 +1,6 @@
 //! Handle for sending messages to a partition.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
@@ -26,7 +25,7 @@ pub struct PartitionHandle {
     pub(super) mailbox: Arc<RwLock<Arc<Mailbox<PartitionShell>>>>,
     pub(crate) apply_queue: Arc<ApplyQueue>,
     staging: Arc<Mutex<()>>,
-    is_abandoned: Arc<AtomicBool>,
+    pub(super) is_suspended: Arc<RwLock<bool>>,
 }
 
 impl PartitionHandle {
@@ -37,7 +36,7 @@ impl PartitionHandle {
             mailbox: Arc::new(RwLock::new(Mailbox::new(table.queue(partition)))),
             apply_queue: ApplyQueue::new(partition, table.queue(partition)),
             staging: Arc::default(),
-            is_abandoned: Arc::default(),
+            is_suspended: Arc::default(),
         }
     }
 
@@ -47,14 +46,10 @@ impl PartitionHandle {
         self.mailbox.read().take().1.into()
     }
 
-    /// Marks a repeatedly failing partition as stopped until the node restarts.
-    pub(super) fn abandon(&self) {
-        self.is_abandoned.store(true, Ordering::Release);
-    }
-
-    /// Returns whether the partition has failed and will not be restarted.
-    pub fn is_abandoned(&self) -> bool {
-        self.is_abandoned.load(Ordering::Acquire)
+    /// Returns whether the partition has failed repeatedly and is waiting for a retry. A suspended
+    /// partition does not restart while its replica is being dropped.
+    pub fn is_suspended(&self) -> bool {
+        *self.is_suspended.read()
     }
 
     pub fn partition(&self) -> PartitionId {
@@ -110,13 +105,16 @@ impl PartitionHandle {
 
     /// Stops the partition's writes and waits until no write is in flight. Returns `false` if the
     /// partition failed, in which case it is restarted unless it is
-    /// [abandoned](Self::is_abandoned).
+    /// [suspended](Self::is_suspended).
     pub async fn leave(&self) -> bool {
+        if self.is_suspended() {
+ self.apply_queue.reset();
+}
         self.call(PartitionMessage::Leave).await.is_some()
     }
 
     /// Resumes the partition from its stored state. Returns `false` if the partition failed, in
-    /// which case it restarts from that state unless it is [abandoned](Self::is_abandoned).
+    /// which case it restarts from that state unless it is [suspended](Self::is_suspended).
     pub async fn resume(&self) -> bool {
         self.call(PartitionMessage::Resume).await.is_some()
     }
@@ -134,7 +132,7 @@ impl PartitionHandle {
         RegionError::Unavailable {
             reason: format!(
                 "partition {} has failed on this node and is restarting automatically: try \
-                 again; if the error persists, check the node's log and restart the node",
+                 again; if the error persists, check the node's log",
                 self.partition
             ),
             outcome_unknown,

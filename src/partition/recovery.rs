@@ -170,7 +170,7 @@ impl PartitionEngine {
         }
     }
 
-    /// Stops the partition until the node restarts, and logs an error. Other partitions are
+    /// Stops the partition until it is retried, and logs an error. Other partitions are
     /// unaffected (lesson 12).
     pub(super) fn stop(&mut self, reason: String) {
         if !matches!(self.blocked, Some(BlockReason::Stopped(_))) {
@@ -181,6 +181,25 @@ impl PartitionEngine {
             self.inbox.clear();
             self.blocked = Some(BlockReason::Stopped(reason));
         }
+    }
+
+    /// Returns whether the partition has stopped and may be retried. A partition that has lost
+    /// acknowledged writes stays stopped, because it would reuse their sequence numbers.
+    pub(super) fn needs_retry(&self) -> bool {
+        matches!(self.blocked, Some(BlockReason::Stopped(_))) && self.in_flight.is_none() && self.reported_lost.len() < 2
+    }
+
+    /// Resumes a stopped partition from its stored state. It stops again if the cause persists.
+    pub(super) fn retry(&mut self) {
+        if let Some(member) = self.replication.member() {
+            // The end of the replica drop is followed by another retry.
+            if member.has_left {
+                return;
+            }
+            member.apply_queue.allow_retry();
+        }
+        self.blocked = None;
+        self.reload();
     }
 
     pub(super) fn stop_reason(&self) -> Option<String> {

@@ -165,7 +165,7 @@ impl PartitionShell {
                 // The partition may already have resumed and be writing an entry or a snapshot.
                 if engine.needs_recovery() {
                     engine.on_store_recovered();
-                }
+                } else if engine.needs_retry() { engine.retry(); }
             }
             PartitionMessage::Drain(done) => engine.drain(done),
         }
@@ -234,6 +234,14 @@ impl PartitionShell {
         }
         if self.engine.needs_recovery() && !self.is_recovering {
             self.recover(mailbox);
+        }
+        if self.engine.needs_retry() && !self.is_recovering {
+            self.is_recovering = true;
+            let sender = Arc::clone(mailbox);
+            self.activity.spawn(async move {
+                tokio::time::sleep(Duration::from_millis(limits::PARTITION_RETRY_DELAY_MS)).await;
+                sender.send(PartitionMessage::Reload);
+            });
         }
     }
 

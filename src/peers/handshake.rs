@@ -192,7 +192,8 @@ impl Handshaker {
             {
                 return Err(HandshakeError::Membership(format!(
                     "{node} belongs to region {region} as it was before its removal: restart the \
-                     node with an empty data directory to let it rejoin"
+                     node with an empty data directory to let it rejoin, and keep the old directory \
+                     if it has unreplicated writes"
                 )));
             }
         }

@@ -104,6 +104,10 @@ impl Durability {
     }
 }
 
+/// Advice for a corrupt data directory. Restoring a backup would revert the intact replicas too.
+pub(crate) const CORRUPTION_ADVICE: &str = "keep these files and replace the node, which copies the data \
+    from the other nodes or regions (see \"Unreadable disks\" in docs/operations/resync.md)";
+
 /// Error from a store operation.
 ///
 /// Implements `Clone` because a failed batch is reported to every write set in it.
@@ -124,7 +128,7 @@ pub enum StoreError {
     },
     /// Stored data is corrupt. Identifies the file if the engine reports it.
     #[error(
-        "corrupted data in {path}: {detail}; restore this node from a backup or re-create its region from a peer"
+        "corrupted data in {path}: {detail}; {CORRUPTION_ADVICE}"
     )]
     Corrupted {
         /// Data directory.

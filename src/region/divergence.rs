@@ -18,7 +18,9 @@ use crate::region::client::NodeClient;
 use crate::region::consensus::Consensus;
 use crate::region::departures::{Departure, Departures};
 use crate::region::running::RunningGroups;
+use crate::storage::Database;
 use crate::topology::group_table::GroupTable;
+use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::salvage::SalvageRequests;
 use crate::wire::group::{GroupRequest, GroupResponse, SalvageProgress};
@@ -38,6 +40,8 @@ pub(super) struct Salvager {
     pub(super) groups: Arc<GroupTable>,
     pub(super) table: Arc<PartitionTable>,
     pub(super) salvage: Arc<SalvageRequests>,
+pub(super) local_replica: Arc<LocalReplica>,
+pub(super) database: Database,
 }
 
 impl Salvager {
@@ -55,9 +59,19 @@ impl Salvager {
             .partitions()
             .map(|partition| self.request_merge(node, partition, leader.term));
         let response = combine(join_all(requests).await);
+        let is_unmerged = matches!(response, Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { .. })));
+        let mut is_discarded = false;
         self.departures.update(group, |departure| {
             self.on_response(group, departure, (node, leader), response.as_ref());
+            is_discarded = is_unmerged && departure.is_leaving;
         });
+        if is_discarded {
+            // The replica may have the only record that rights of bounded counters were spent.
+            let replica = Arc::clone(&self.local_replica);
+            if let Ok(Err(error)) = self.database.run(move |store| replica.declare_loss(store)).await {
+                tracing::error!(%group, %error, "failed to record the loss of a discarded replica");
+            }
+        }
     }
 
     /// Requests the merge of one partition. Returns `None` if the leader does not respond or the

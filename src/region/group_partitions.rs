@@ -50,7 +50,7 @@ impl GroupPartitions {
             .any(|partition| self.groups.leads_group(partition))
     }
 
-    /// Returns whether a partition of the group has stopped until the node restarts.
+    /// Returns whether a partition of the group has stopped.
     pub(super) fn has_stopped_partition(&self, group: GroupId) -> bool {
         group
             .partitions()
@@ -107,8 +107,8 @@ impl GroupPartitions {
             self.groups.set_dropping(handle.partition(), true);
             // Wake requests waiting on this replica so that they retry on another node.
             self.table.publish_residency(handle.partition(), &self.groups);
-            // A permanently failed actor has also stopped writing.
-            while !handle.leave().await && !handle.is_abandoned() {
+            // A suspended actor has also stopped writing.
+            while !handle.leave().await && !handle.is_suspended() {
                 sleep(RETRY_DELAY).await;
             }
         }))
@@ -118,7 +118,7 @@ impl GroupPartitions {
     /// Resumes from the stored state after [`Self::leave`].
     pub(super) async fn resume(&self, group: GroupId, was_dropped: bool) {
         join_all(self.handles(group).iter().map(|handle| async move {
-            while !handle.resume().await && !handle.is_abandoned() {
+            while !handle.resume().await && !handle.is_suspended() {
                 sleep(RETRY_DELAY).await;
             }
             let partition = handle.partition();

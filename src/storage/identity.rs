@@ -15,7 +15,7 @@ use crate::model::feature_level::{FeatureLevel, LevelState};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{ClusterName, Incarnation, NodeId, PartitionCount, RegionId};
 use crate::model::mutation::{self, Mutation};
-use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
+use crate::ports::store::{CORRUPTION_ADVICE, Durability, Family, Store, StoreError, WriteSet};
 use crate::storage::cipher::Cipher;
 use crate::storage::rocks_open;
 
@@ -131,7 +131,7 @@ pub enum IdentityError {
     #[error(
         "the data directory {dir} has format {found}, but this version of atoll reads only \
          format {supported} and later; use the version of atoll that \
-         wrote it, or start with empty data directories in all regions and reload the data"
+         wrote it, and export the data to a new cluster"
     )]
     Older {
         dir: PathBuf,
@@ -143,13 +143,12 @@ pub enum IdentityError {
     /// The directory contains data but no identity.
     #[error(
         "the data directory {dir} contains data but no identity; it is corrupt or is not an \
-         atoll data directory: use another directory, or restore this one from a backup"
+         atoll data directory: check the path; if it is correct, {CORRUPTION_ADVICE}"
     )]
     Missing { dir: PathBuf },
     /// The identity cannot be parsed.
     #[error(
-        "the identity of the data directory {dir} cannot be read ({text:?}); restore the \
-         directory from a backup"
+        "the identity of the data directory {dir} cannot be read ({text:?}); {CORRUPTION_ADVICE}"
     )]
     Unreadable {
         dir: PathBuf,

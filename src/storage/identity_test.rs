@@ -71,7 +71,7 @@ fn mismatched_identity_or_format_is_rejected_with_reason() {
         (":10,", ":5,", "start with empty data directories"),
         // A newer format is reported as such even if it has unknown fields.
         (":10,", ":99,\"later\":{},", "cannot be reverted"),
-        ("atoll", "UPPER", "restore the directory from a backup"),
+        ("atoll", "UPPER", "replace the node"),
         (GOLDEN, "{}", "cannot be read"),
         (GOLDEN, "\u{fffd}", "cannot be read"),
     ] {

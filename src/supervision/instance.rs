@@ -1,6 +1,7 @@
 //! The interface of a supervised actor, and the adapter that runs one instance of that actor.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::RwLock;
 use ractor::{Actor, ActorRef, Message, SupervisionEvent};
@@ -33,6 +34,8 @@ pub enum Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Directive {
     Restart,
+    /// Restarts after this delay instead of the backoff.
+    RestartAfter(Duration),
     /// Leaves the activity stopped. Its supervisor reports it as permanently failed.
     Escalate,
 }

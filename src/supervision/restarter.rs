@@ -136,10 +136,12 @@ impl<A: Supervised> Restarter<A> {
             record,
             ..
         } = &*self.leaf;
-        let delay = spec.backoff.delay(record.lock().on_crashed(&failure));
-        if self.actor.on_failure(phase, &failure) == Directive::Escalate {
-            return Err(failure);
-        }
+        let backoff = spec.backoff.delay(record.lock().on_crashed(&failure));
+let delay = match self.actor.on_failure(phase, &failure) {
+Directive::Restart => backoff,
+Directive::RestartAfter(delay) => delay,
+Directive::Escalate => return Err(failure),
+};
         let error = error_chain(failure.as_ref());
         tracing::error!(%node, worker = %path, %error, ?delay, "worker failed; restarting it");
         failed.scope.wait().await;

@@ -192,6 +192,10 @@ impl GroupTable {
         self.update_replica(partition, |replica| replica.is_dropping = is_dropping);
     }
 
+    pub(crate) fn is_dropping(&self, partition: PartitionId) -> bool {
+        self.replica(partition).is_some_and(|replica| replica.is_dropping)
+    }
+
     /// Sets whether the partition is unassigned from this node, regardless of whether a replica is
     /// still present.
     pub(crate) fn set_unassigned(&self, partition: PartitionId, is_unassigned: bool) {

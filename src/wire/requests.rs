@@ -71,6 +71,8 @@ pub enum PeerRequest {
     ExecuteIn(PlacementName, Box<Request>),
     /// Accesses shards or the pack catalog. Used only within a region.
     Packs(Box<PackRequest>),
+    /// Returns the node's evidence of a disk rollback. The receiver must support feature level 3.
+    Rollback,
 }
 
 /// A query that supports a decommission, an eviction or a readmission.
@@ -127,6 +129,7 @@ impl PeerRequest {
             | Self::Log(..)
             | Self::LogEnds
             | Self::Relay(_)
+| Self::Rollback
             | Self::Departure(_)
             | Self::Status
             | Self::Digest

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
-use crate::harness::{Cluster, Region, check, wait_until};
+use crate::harness::forensics::search;
+use crate::harness::{Cluster, Region, atoll, check, wait_until};
 use crate::lost_disks::NO_FEED_HISTORY;
 
 const WRITES: usize = 20;
@@ -219,4 +220,82 @@ async fn delete_after_a_restore_is_not_undone_by_the_recovered_write() {
     deleted.unwrap().expect(204);
     cluster.converged().await;
     cluster.eu().call("GET", path, "").await.expect(404);
+}
+
+/// Erases a value, and restores the first `count` nodes from snapshots that contain it.
+async fn erasure_is_repeated(cluster: &Cluster, count: usize) {
+    const SECRET: &str = "forget-me-forget-me-forget-me-4711";
+    let restored = &cluster.nodes()[..count];
+    let intact = cluster.nodes().last().unwrap();
+    let erase = |arguments: &[&str]| atoll(&[&["erase"], arguments, &["--endpoint", &intact.url()]].concat());
+    intact.put("user", SECRET).await;
+    cluster.converged().await;
+    take_snapshots(restored).await;
+    write(intact, "early", "local_quorum").await;
+    erase(&["key", "shop", "user", "--yes"]).expect(0);
+    intact.put("user", "later").await;
+    cluster.converged().await;
+    stop(cluster.nodes()).await;
+    restore(restored);
+    assert_ne!(search(&restored[0].data(), SECRET), []);
+    start(restored, &[]).await;
+    if count > 1 {
+        // The restored majority continues alone, so the intact node diverges.
+        write(&restored[0], "late", "local_quorum").await;
+    }
+    start(&cluster.nodes()[count..], &[]).await;
+    wait_until("the erasure is repeated", async || {
+        let listed = erase(&["list"]).stdout;
+        check(listed.contains("repeated") && !listed.contains("pending"), listed)
+    })
+    .await;
+    assert_eq!(restored[0].get("user").await.unwrap(), b"later");
+    for node in cluster.nodes() {
+        node.kill();
+        assert_eq!(search(&node.data(), SECRET), []);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for two erasures"]
+async fn erasure_is_repeated_in_a_restored_region() {
+    erasure_is_repeated(&Cluster::builder().regions(2).nodes(1).partitions(4).start().await, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for four erasures"]
+async fn erasure_is_repeated_on_restored_nodes() {
+    for count in [1, 2] {
+        erasure_is_repeated(&Cluster::builder().regions(1).nodes(3).partitions(4).start().await, count).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_majority_does_not_resell_units_that_an_intact_node_recorded() {
+    const PATH: &str = "/v1/data/shop/bounded_counters/tickets";
+    let cluster = Cluster::builder().regions(1).nodes(3).partitions(4).start().await;
+    let (restored, intact) = cluster.nodes().split_at(2);
+    let sell = async || restored[0].call("POST", PATH, r#"{"add": -10}"#).await;
+    assert_eq!(intact[0].call("PUT", PATH, r#"{"value": 10}"#).await.status, 204);
+    cluster.converged().await;
+    take_snapshots(restored).await;
+    cluster.linked().await;
+    write(&restored[0], "early", "local_quorum").await;
+    let sold = sell().await;
+    assert_eq!(sold.status, 200, "{}", sold.text());
+    cluster.converged().await;
+    stop(cluster.nodes()).await;
+    restore(restored);
+    start(restored, &[]).await;
+    write(&restored[0], "late", "local_quorum").await;
+    let rejected = sell().await.text();
+    assert!(rejected.contains("node us-east-3 is unreachable"), "{rejected}");
+
+    start(intact, &[]).await;
+    wait_until("the sale is recovered", async || {
+        let response = sell().await;
+        assert_ne!(response.status, 200);
+        check(response.text().contains("sold_out"), response.text())
+    })
+    .await;
 }

@@ -25,7 +25,7 @@ pub enum BootstrapError {
     #[error(
         "the data directory of {local} joined its region as {previous}: its identity has changed \
          since, so it may be missing entries that it acknowledged. The other nodes continue \
-         without it; run `atoll node remove {}` on one of them, empty this data directory, start \
+         without it; run `atoll node remove {}` on one of them, move this data directory aside, start \
          this node and run `atoll node add {}`", local.node, local.node
     )]
     IncarnationMismatch {

@@ -55,6 +55,9 @@ pub const PARTITION_FAILURES_WINDOW_MS: u64 = 60_000;
 /// Delay before restarting a failed partition. Short enough that clients barely notice, but long
 /// enough to avoid a busy loop.
 pub const PARTITION_RESTART_DELAY_MS: u64 = 100;
+/// Time for which a partition stays stopped before it is retried. Its earlier failures then no
+/// longer count.
+pub const PARTITION_RETRY_DELAY_MS: u64 = PARTITION_FAILURES_WINDOW_MS;
 
 /// Interval between attempts to reopen the store after a failed write. Each attempt replays the
 /// write-ahead log.

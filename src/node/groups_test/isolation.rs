@@ -66,14 +66,14 @@ async fn verify_and_stop(cluster: TestCluster, value: &str) {
     cluster.stop().await;
 }
 
-/// Makes the faulty partition panic, and waits until it has restarted or stopped permanently.
+/// Makes the faulty partition panic, and waits until it has restarted or is suspended.
 async fn crash(node: &ClusterNode) {
     let workers = &node.handles().workers;
     let restarts = || workers.totals()["partitions/partition"].restarts;
     let before = restarts();
     until(async || workers.inject_panic(&format!("partitions/partition/{FAULTY}"))).await;
     let has_restarted = || restarts() > before && node.partition_view(FAULTY).write_failure.is_none();
-    until(async || has_restarted() || faulty(node).is_abandoned()).await;
+    until(async || has_restarted() || faulty(node).is_suspended()).await;
 }
 
 /// <https://github.com/tikv/tikv/issues/1506>
@@ -149,12 +149,24 @@ async fn stopped_partition_fails_over_and_does_not_stall_its_group() {
     for _ in 0..=limits::PARTITION_FAILURES_MAX {
         crash(&cluster[leader]).await;
     }
-    assert!(faulty(&cluster[leader]).is_abandoned());
+    assert!(faulty(&cluster[leader]).is_suspended());
     write(&cluster[(leader + 1) % 3], FAULTY, "missed").await;
     assert_neighbors_progress(&cluster).await;
     assert!(!is_replicated(&cluster, FAULTY));
     let name = cluster[leader].id;
     cluster.stop_node(name.as_str()).await;
     cluster.start_nodes(&[name.as_str()]).await;
+    verify_and_stop(cluster, "missed").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "waits a minute for the retry"]
+async fn suspended_partition_catches_up_without_a_restart() {
+    let (cluster, leader) = start().await;
+    for _ in 0..=limits::PARTITION_FAILURES_MAX {
+        crash(&cluster[leader]).await;
+    }
+    write(&cluster[(leader + 1) % 3], FAULTY, "missed").await;
+    tokio::time::sleep(std::time::Duration::from_millis(limits::PARTITION_RETRY_DELAY_MS)).await;
     verify_and_stop(cluster, "missed").await;
 }

@@ -45,6 +45,7 @@ use crate::coordinator::regions::Regions;
 use crate::coordinator::relay::RelayRouter;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::replication_admin::ReplicationAdmin;
+use crate::coordinator::rollback_survey::RollbackSurvey;
 use crate::coordinator::sessions::Sessions;
 use crate::coordinator::settings::Settings;
 use crate::coordinator::settings_store::SettingsStore;
@@ -110,6 +111,7 @@ pub(crate) struct Coordinator {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) global_quorum: Arc<GlobalQuorum>,
     pub(crate) writer: Arc<Writer>,
+pub(crate) rollback_survey: Arc<RollbackSurvey>,
     pub(crate) local_chunks: Arc<LocalChunks>,
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
     pub(crate) access_keys: Arc<AccessKeys>,
@@ -192,10 +194,12 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let settings = component!(Settings:
         node.{identity, namespaces},
         regions, replicas, settings_store, confirmations, buckets, handovers, elections, handler_store, bindings);
+    let rollback_survey = component!(RollbackSurvey:
+        node.{identity, peers, partitions, local_replica}, raft, writer);
     let transfers = Arc::default();
     let escrow = component!(Escrow:
         node.{clock, peers, local_replica, namespaces, counters},
-        shippers, regions, sessions, global_quorum, reader, writer, transfers);
+        shippers, regions, sessions, global_quorum, reader, writer, rollback_survey, transfers);
     let started_at = node.clock.tick();
     let missed_bindings = component!(MissedBindings:
         node.{clock, peers, partitions, quotas}, replicas, started_at);
@@ -211,7 +215,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         regions, settings_store, confirmations, executor, create_lock);
     let iam = component!(IamRecords: node.{clock}, executor);
     let access_keys = component!(AccessKeys:
-        node.{identity, clock, peers, groups, access}, replicas, sessions, iam);
+        node.{identity, clock, peers, groups, access, authorizer, conditions}, replicas, sessions, iam);
     let audit_heads = component!(AuditHeads: node.{identity, clock, database}, replicas, iam);
     // Only the global engine stores merge handlers, KMS keys, access keys and audit log heads.
     let (merge_handlers, kms_keys, access_keys, audit_heads) = match &node.parent {
@@ -262,7 +266,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let peer_handler = component!(PeerHandler:
         node.{identity, access, authorizer, violations},
         admitter, agreement, confirmations, departure_survey, executor, inspector, local_chunks, region_log,
-        relay_handler);
+        relay_handler, rollback_survey);
 
     let weak_handler = Arc::downgrade(&peer_handler);
     node.peer_handler.set(weak_handler);
@@ -281,6 +285,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         sessions,
         global_quorum,
         writer,
+rollback_survey,
         local_chunks,
         chunk_replicator,
         access_keys,

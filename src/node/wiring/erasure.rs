@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::erasure::{self, Deleter, ErasureRecords, Erasures, Purger};
+use crate::erasure::{self, Deleter, ErasureRecords, Erasures, Purger, Repeater};
+use crate::model::vector::VersionVector;
 use crate::node::wiring::coordinator::Coordinator;
 use crate::node::wiring::handles::Handles;
 use crate::objects::Sweeper;
@@ -67,5 +68,11 @@ pub(crate) fn start(node: &Handles, coordinator: &Coordinator, parts: ErasurePar
         handles: parts.handles,
         raft_logs: parts.raft.map(|raft| raft.logs),
     };
-    erasure::start(parts.erasures, deleter, purger, supervisor);
+    let repeater = Repeater {
+        erasures: Arc::clone(&parts.erasures),
+        survey: Arc::clone(&coordinator.rollback_survey),
+        conditions: Arc::clone(&node.conditions),
+        checked: VersionVector::new(),
+    };
+    erasure::start(parts.erasures, deleter, purger, repeater, supervisor);
 }

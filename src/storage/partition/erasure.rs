@@ -73,11 +73,13 @@ pub fn erasable_rows(
 }
 
 /// Returns the deletions of the next conflict log entries in `range` that are in the scope, and the
-/// rest of the range, if any. Start with [`ConflictLogKey::full_range`].
+/// rest of the range, if any. Start with [`ConflictLogKey::full_range`]. Keeps the versions that
+/// were written after `until`.
 pub fn erasable_conflicts(
     store: &dyn Store,
     range: &KeyRange,
     scope: &Scope,
+ until: Option<WallTime>,
 ) -> Result<(WriteSet, Option<KeyRange>), ReadError> {
     let (mut set, mut keys, mut deletions, mut next) = (WriteSet::new(), 0, 0, None);
     scan(store, Family::ConflictLog, range, |key, value| {
@@ -86,7 +88,8 @@ pub fn erasable_conflicts(
             return Ok(ControlFlow::Break(()));
         }
         keys += 1;
-        if scope.covers(&decode_conflict_log_entry(value)?.record) {
+        let entry = decode_conflict_log_entry(value)?;
+if scope.covers(&entry.record) && until.is_none_or(|until| entry.losing_version.hlc.wall() <= until) {
             set.delete(Family::ConflictLog, &ConflictLogKey::decode(key)?.encode());
             deletions += 1;
         }

@@ -2,6 +2,7 @@
 //! renumbered. 0x01 is the data directory identity, which `storage` reads before anything else.
 
 use crate::model::access::AccessKeyId;
+use crate::model::erasure::ErasureId;
 use crate::model::ids::{Incarnation, PartitionId, RegionId};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::KeyReader;
@@ -67,6 +68,21 @@ pub fn declared_loss() -> [u8; 1] {
 pub fn decode_declared_loss(bytes: &[u8]) -> Result<Incarnation, DecodeError> {
     let error = |_| KeyReader::new("a declared loss", bytes).error("it does not have four bytes");
     Ok(Incarnation(u32::from_be_bytes(bytes.try_into().map_err(error)?)))
+}
+
+const ERASURE_TAG: u8 = 0x1e;
+
+/// Returns the key of an empty marker that exists once this node has an [`erasure_marker`] for every
+/// earlier erasure.
+#[must_use]
+pub fn erasure_tracking() -> [u8; 1] {
+    [ERASURE_TAG]
+}
+
+/// Returns the key of an empty marker that exists if this node does not have to repeat an erasure.
+#[must_use]
+pub fn erasure_marker(id: ErasureId) -> Vec<u8> {
+    [&[ERASURE_TAG], id.to_string().as_bytes()].concat()
 }
 
 const EXPELLED_TAG: u8 = 0x08;

@@ -45,6 +45,9 @@ pub(crate) struct Erasure {
     /// Number of deleted registers, counters, flags, members, fields, object versions and parts.
     /// Can be too low if a node failed during the erasure.
     pub(crate) deleted_rows: u64,
+    /// Whether Atoll started this erasure to purge a restored disk snapshot. A repeat deletes no rows.
+    #[serde(default)]
+    pub(crate) repeat: bool,
     /// The progress in each region.
     pub(crate) regions: Vec<ErasureRegion>,
 }
@@ -87,6 +90,7 @@ impl Erasure {
             state: if view.is_complete { "complete" } else { "pending" }.to_owned(),
             requested_at: format_wall_time(view.job.requested_at),
             deleted_rows: view.rows,
+repeat: view.job.is_repeat(),
             regions: regions.collect(),
         })
     }

@@ -7,13 +7,13 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::api::access_test::{AuthServer, MAX_IAM_AGE, START_SECONDS, id_of, start_with};
-use crate::node::test_cluster::TestCluster;
 use crate::api::test_client::{REGIONS, TestServer, token};
 use crate::auth;
 use crate::catalog::access::AccessRules;
 use crate::model::access::{Grant, KeySecret, Role};
 use crate::model::limits;
 use crate::model::samples_test::access_key;
+use crate::node::test_cluster::TestCluster;
 use crate::telemetry::violations::Violation;
 use crate::wire::access_key::{self, SignedKey};
 
@@ -182,8 +182,19 @@ async fn isolated_region_rejects_keys_after_max_iam_age() {
 
 #[tokio::test(start_paused = true)]
 async fn survivor_of_two_regions_accepts_keys_by_default_and_warns() {
-    let rules = AuthServer::start(None).await.server.node.handles().access.rules.clone();
-    let login = rules.auth_key.as_ref().unwrap().log_in(UNIX_EPOCH + Duration::from_secs(START_SECONDS));
+    let rules = AuthServer::start(None)
+        .await
+        .server
+        .node
+        .handles()
+        .access
+        .rules
+        .clone();
+    let login = rules
+        .auth_key
+        .as_ref()
+        .unwrap()
+        .log_in(UNIX_EPOCH + Duration::from_secs(START_SECONDS));
     let max_iam_age = TestCluster::two_regions().config().auth.max_iam_age;
     let server = start_with(REGIONS, AccessRules { max_iam_age, ..rules }).await;
     let node = AuthServer { server, login };

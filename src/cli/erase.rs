@@ -179,8 +179,11 @@ async fn list(client: &Client, context: &mut Context) -> Result<Outcome, CliErro
 }
 
 fn summary(erasure: &Erasure) -> String {
-let effect = if erasure.repeat { "repeated after the restore of a disk snapshot".to_owned() } else {
-format!("{} deleted", text::plural(erasure.deleted_rows, "row")) };
+    let effect = if erasure.repeat {
+        "repeated after the restore of a disk snapshot".to_owned()
+    } else {
+        format!("{} deleted", text::plural(erasure.deleted_rows, "row"))
+    };
     format!(
         "{}  {}  {}  {}, {effect}",
         erasure.id,

@@ -11,13 +11,13 @@ use crate::admission::Admission;
 use crate::auth::{AuthKey, new_key_id, new_secret};
 use crate::catalog::access::AccessCatalog;
 use crate::catalog::authorizer::Authorizer;
-use crate::health::conditions::Conditions;
-use crate::model::health::{Condition, Severity, Subject};
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::sessions::Sessions;
+use crate::health::conditions::Conditions;
 use crate::model::access::{AccessKey, AccessKeyId, Grant, KeySecret, LimitLocked, Role};
 use crate::model::errors::RegionError;
+use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::{RegionId, Tenant};
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
@@ -75,8 +75,8 @@ pub(crate) struct AccessKeys {
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) access: Arc<AccessCatalog>,
-pub(crate) authorizer: Arc<Authorizer>,
-pub(crate) conditions: Arc<Conditions>,
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) conditions: Arc<Conditions>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) iam: Arc<IamRecords>,
@@ -256,8 +256,12 @@ impl AccessKeys {
         let condition = (is_stale && self.authorizer.can_validate_keys()).then(|| Condition {
             subject: Subject::Access,
             severity: Severity::Warning,
-            summary: "this region is isolated and still accepts access keys that other regions may have revoked".to_owned(),
-            remedy: "Restore a link to another region. Until then, run `atoll key revoke` in this region too.".to_owned(),
+            summary:
+                "this region is isolated and still accepts access keys that other regions may have revoked"
+                    .to_owned(),
+            remedy:
+                "Restore a link to another region. Until then, run `atoll key revoke` in this region too."
+                    .to_owned(),
         });
         self.conditions.set("access-keys", condition);
         self.restore().await

@@ -71,7 +71,7 @@ pub(crate) struct Escrow {
     pub(crate) global_quorum: Arc<GlobalQuorum>,
     pub(crate) reader: Arc<Reader>,
     pub(crate) writer: Arc<Writer>,
-pub(crate) rollback_survey: Arc<RollbackSurvey>,
+    pub(crate) rollback_survey: Arc<RollbackSurvey>,
     pub(crate) transfers: Arc<Transfers>,
 }
 
@@ -439,12 +439,14 @@ impl Counter<'_> {
             // rights, so those rights stay frozen with the successor's.
             let check = |lost| match region == replica.region {
                 true => self.check_intact(region, lost),
-                false => regions.iter().try_for_each(|other| self.check_intact(*other, lost)),
+                false => regions
+                    .iter()
+                    .try_for_each(|other| self.check_intact(*other, lost)),
             };
             let inheriting = async {
                 check(self.escrow.local_replica.lost_incarnation())?;
                 self.collect_changes_of(region).await?;
-check(self.find_rollback(region).await?)?;
+                check(self.find_rollback(region).await?)?;
                 self.commit(Reclaim { region, sold: 0 }).await.map(drop)
             };
             result = result.and(Box::pin(inheriting).await);
@@ -464,7 +466,9 @@ check(self.find_rollback(region).await?)?;
             Ok(Err(error)) => error.to_string(),
             Err(_) => "this region is still checking for lost writes; try again".to_owned(),
         };
-        Err(RegionError::unavailable(format!("the rights of {holder} are frozen, because {reason}")))
+        Err(RegionError::unavailable(format!(
+            "the rights of {holder} are frozen, because {reason}"
+        )))
     }
 
     /// Fails if a retired replica of `region` may have acknowledged decrements that are now lost.

@@ -49,7 +49,7 @@ pub(crate) struct PeerHandler {
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) local_chunks: Arc<LocalChunks>,
     pub(crate) region_log: Arc<RegionLog>,
-pub(crate) rollback_survey: Arc<RollbackSurvey>,
+    pub(crate) rollback_survey: Arc<RollbackSurvey>,
     /// The HTTP API, which executes relayed requests.
     pub(crate) relay_handler: Arc<RequestHandlerSlot>,
 }
@@ -197,7 +197,7 @@ impl PeerRequestHandler for PeerHandler {
                 encode_response(&Box::pin(self.region_log.serve(partition, *request)).await)
             }
             PeerRequest::LogEnds => encode_response(&self.region_log.log_ends()),
-PeerRequest::Rollback => encode_response(&self.rollback_survey.report()),
+            PeerRequest::Rollback => encode_response(&self.rollback_survey.report()),
             PeerRequest::Relay(request) => {
                 let executed = self.relay_handler.execute(from, &request).await;
                 executed.unwrap_or_else(|_| encode_response(&RelayOutcome::NotServing))

@@ -63,14 +63,18 @@ impl RollbackSurvey {
     /// region.
     pub(super) async fn lost_incarnation(&self) -> Result<Option<Incarnation>, RegionError> {
         // A partition records the loss when it recovers a change of its own region.
-        self.wait_for_changes(|change| change.replica.region == self.identity.region).await?;
+        self.wait_for_changes(|change| change.replica.region == self.identity.region)
+            .await?;
         let reports = self.reports().await?;
         Ok(reports.iter().filter_map(|report| report.lost_incarnation).max())
     }
 
     /// Waits until this region's leaders have every matching change that any of its nodes or any
     /// other region applied before the call.
-    pub(crate) async fn wait_for_changes(&self, filter: impl Fn(&Dot) -> bool + Send + Sync) -> Result<(), RegionError> {
+    pub(crate) async fn wait_for_changes(
+        &self,
+        filter: impl Fn(&Dot) -> bool + Send + Sync,
+    ) -> Result<(), RegionError> {
         let reports = self.reports().await?;
         let mut wanted: Vec<_> = reports.into_iter().flat_map(|report| report.vectors).collect();
         let ids = Vec::from_iter(self.partitions.ids());
@@ -85,7 +89,11 @@ impl RollbackSurvey {
             loop {
                 let applied = self.writer.settled_vectors().await?;
                 wanted.retain(|(partition, vector)| {
-                    let is_missing = |change| applied.get(partition).is_none_or(|applied| !applied.covers(&change));
+                    let is_missing = |change| {
+                        applied
+                            .get(partition)
+                            .is_none_or(|applied| !applied.covers(&change))
+                    };
                     vector.iter().filter(&filter).any(is_missing)
                 });
                 if wanted.is_empty() {
@@ -95,7 +103,9 @@ impl RollbackSurvey {
             }
         };
         let recovered = timeout(RECOVERY_TIMEOUT, recovering).await;
-        recovered.map_err(|_| RegionError::unavailable("this region has not caught up with all regions: see `atoll status`"))?
+        recovered.map_err(|_| {
+            RegionError::unavailable("this region has not caught up with all regions: see `atoll status`")
+        })?
     }
 
     /// Returns the reports of all nodes of this region, except for nodes that run Atoll 1.0.
@@ -123,7 +133,8 @@ impl RollbackSurvey {
         if release.is_some_and(|release| release.supported < FeatureLevel::V3) {
             return Ok(None);
         }
-        let response = query::send_request(connection.as_ref(), PeerRequest::Rollback.encode(), NODE_TIMEOUT).await;
+        let response =
+            query::send_request(connection.as_ref(), PeerRequest::Rollback.encode(), NODE_TIMEOUT).await;
         Ok(Some(decode_response(&response.map_err(|_| unreachable())?)?))
     }
 }

@@ -334,13 +334,20 @@ async fn counters_are_not_folded_while_an_erasure_is_pending() {
 async fn repeats(node: &ClusterNode) -> Vec<Value> {
     let listed = node.api("GET /v1/cluster/erasures", &[], "").await.json();
     let erasures = listed["erasures"].as_array().into_iter().flatten();
-    erasures.filter(|erasure| erasure["repeat"] == true).cloned().collect()
+    erasures
+        .filter(|erasure| erasure["repeat"] == true)
+        .cloned()
+        .collect()
 }
 
 async fn write_conflict(cluster: &TestCluster, value: &str) {
     cluster[0].set_partitioned("us", true).await;
     for node in cluster.nodes() {
-        node.write("PUT /v1/data/shop/registers/k", &format!("{value} in {}", node.id)).await;
+        node.write(
+            "PUT /v1/data/shop/registers/k",
+            &format!("{value} in {}", node.id),
+        )
+        .await;
     }
     cluster[0].set_partitioned("us", false).await;
     cluster.converge().await;
@@ -350,7 +357,12 @@ async fn write_conflict(cluster: &TestCluster, value: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "waits for two erasures and four restarts"]
 async fn only_a_restored_snapshot_repeats_an_erasure_and_later_conflicts_survive() {
-    let mut cluster = TestCluster::builder().region("eu", 1).region("us", 1).partitions(2).start().await;
+    let mut cluster = TestCluster::builder()
+        .region("eu", 1)
+        .region("us", 1)
+        .partitions(2)
+        .start()
+        .await;
     cluster.assert_writes_replicate("linked").await;
     write_conflict(&cluster, SECRET).await;
     let snapshot = cluster.disk("us-1").snapshot();
@@ -359,7 +371,11 @@ async fn only_a_restored_snapshot_repeats_an_erasure_and_later_conflicts_survive
     tokio::time::sleep(Duration::from_secs(1)).await;
     write_conflict(&cluster, "later").await;
     let value = read(&cluster[0], "shop/registers/k").await;
-    let conflicts = cluster[0].api("GET /v1/cluster/conflicts", &[], "").await.expect(200).json();
+    let conflicts = cluster[0]
+        .api("GET /v1/cluster/conflicts", &[], "")
+        .await
+        .expect(200)
+        .json();
     assert_eq!(conflicts["conflicts"].as_array().unwrap().len(), 1);
 
     // Neither a restart nor a new disk undoes the erasure.
@@ -376,12 +392,21 @@ async fn only_a_restored_snapshot_repeats_an_erasure_and_later_conflicts_survive
     cluster.stop_node("us-1").await;
     cluster.replace_disk("us-1", snapshot);
     cluster.start_nodes(&["us-1"]).await;
-    until(async || repeats(&cluster[0]).await.iter().any(|repeat| repeat["state"] == "complete")).await;
+    until(async || {
+        repeats(&cluster[0])
+            .await
+            .iter()
+            .any(|repeat| repeat["state"] == "complete")
+    })
+    .await;
     for node in cluster.nodes() {
         assert_eq!(traces(node), [], "{}", node.id);
         assert_eq!(read(node, "shop/registers/k").await, value);
     }
-    assert_eq!(cluster[0].api("GET /v1/cluster/conflicts", &[], "").await.json(), conflicts);
+    assert_eq!(
+        cluster[0].api("GET /v1/cluster/conflicts", &[], "").await.json(),
+        conflicts
+    );
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(repeats(&cluster[0]).await.len(), 1);
     cluster.stop().await;

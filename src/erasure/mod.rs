@@ -44,7 +44,13 @@ const ON_DEMAND: Schedule = Schedule::every(Duration::MAX)
 
 /// Starts the workers. They are separate so that a long compaction delays neither the cutoffs nor
 /// the deletes of later erasures.
-pub(crate) fn start(erasures: Arc<Erasures>, deleter: Deleter, purger: Purger, repeater: Repeater, supervisor: &Supervisor) {
+pub(crate) fn start(
+    erasures: Arc<Erasures>,
+    deleter: Deleter,
+    purger: Purger,
+    repeater: Repeater,
+    supervisor: &Supervisor,
+) {
     let [delete, purge] = [(); 2].map(|()| Arc::new(Notify::new()));
     let jobs = jobs::JobWorker {
         erasures,
@@ -60,5 +66,7 @@ pub(crate) fn start(erasures: Arc<Erasures>, deleter: Deleter, purger: Purger, r
     supervisor.spawn_worker(Spec::new("delete"), ON_DEMAND, move || deleter.clone());
     let purger = purger::PurgeWorker::new(purger, purge);
     supervisor.spawn_worker(Spec::new("purge"), ON_DEMAND, move || purger.clone());
-    supervisor.spawn_worker(Spec::new("repeat"), Schedule::every(POLL_INTERVAL), move || repeater.clone());
+    supervisor.spawn_worker(Spec::new("repeat"), Schedule::every(POLL_INTERVAL), move || {
+        repeater.clone()
+    });
 }

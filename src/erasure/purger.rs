@@ -235,7 +235,7 @@ impl Purger {
         let confirmed_at = confirmed.map_or(job.requested_at, |region| region.confirmed_at);
         let until = self.records.repeated_until(job).await?.unwrap_or(confirmed_at);
         for &partition in erasure.partitions.iter().filter(|_| job.scope.keys == Keys::All) {
-let namespace = job.scope.namespace.clone();
+            let namespace = job.scope.namespace.clone();
             let find = move |store: &dyn Store| erasable_outcomes(store, partition, &namespace, until);
             let outcomes = self.records.database.run(find).await??;
             is_clear &= outcomes.is_empty();
@@ -248,7 +248,7 @@ let namespace = job.scope.namespace.clone();
     }
 
     async fn clear_conflicts(&self, job: &Job) -> Result<(), Failure> {
- let until = self.records.repeated_until(job).await?;
+        let until = self.records.repeated_until(job).await?;
         let (database, mut rest) = (&self.records.database, Some(ConflictLogKey::full_range()));
         while let Some(range) = rest.take() {
             let scope = job.scope.clone();
@@ -303,7 +303,7 @@ let namespace = job.scope.namespace.clone();
             .run(move |store| store.shred(&rows))
             .await??;
         let completed = markers(erasures.iter().map(|erasure| erasure.id));
- self.records.commit_locally(completed).await?;
+        self.records.commit_locally(completed).await?;
         for erasure in erasures {
             self.report(erasure, Stage::Compacted, "complete").await?;
         }

@@ -115,7 +115,8 @@ impl ErasureRecords {
         }
         let read = |store: &dyn Store| iam_values::all(store, RECEIPT_PREFIX);
         let receipts = self.database.run(read).await??.into_iter().filter_map(as_receipt);
-        let originals = receipts.filter(|(_, receipt)| receipt.job.scope == job.scope && !receipt.job.is_repeat());
+        let originals =
+            receipts.filter(|(_, receipt)| receipt.job.scope == job.scope && !receipt.job.is_repeat());
         let completed_at = originals.flat_map(|(_, receipt)| receipt.regions.into_values());
         Ok(Some(completed_at.max().unwrap_or_default()))
     }

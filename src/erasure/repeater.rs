@@ -18,10 +18,10 @@ use crate::model::feature_level::FeatureLevel;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::limits;
 use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::vector::VersionVector;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::{ReadError, read_position};
 use crate::supervision::{Activity, Failure, Next, Throttle, Worker, external};
-use crate::model::vector::VersionVector;
 use crate::topology::identity::NodeIdentity;
 use crate::wire::erasure::{PENDING_PREFIX, RECEIPT_PREFIX};
 use crate::wire::keys::meta;
@@ -98,7 +98,10 @@ impl Repeater {
     /// Returns the pause before the next check.
     async fn check(&mut self) -> Result<Duration, Failure> {
         let records = &self.erasures.records;
-        let applied = self.survey.partitions.read(SYSTEM_PARTITION, |view| view.vector.clone());
+        let applied = self
+            .survey
+            .partitions
+            .read(SYSTEM_PARTITION, |view| view.vector.clone());
         let is_readable = self.erasures.groups.holds(SYSTEM_PARTITION);
         if applied == self.checked || !is_readable || !is_tracking(records.database.store.as_ref())? {
             return Ok(Duration::ZERO);

@@ -20,9 +20,18 @@ const REMEDIES: &[(&str, &str)] = &[
         "engine of placement",
         "Run `atoll status` against the node, and see docs/operations/placements.md.",
     ),
-    ("max_iam_age_ms", "Restore a link to another region, or set `auth.max_iam_age_ms` to 0 and run `atoll config reload`."),
-    ("corrupted data", "Replace the node, and keep its files until then. See \"Unreadable disks\" in docs/operations/resync.md."),
-    ("--new-incarnation", "Restart the node with `--new-incarnation`, then run `atoll scrub --now`."),
+    (
+        "max_iam_age_ms",
+        "Restore a link to another region, or set `auth.max_iam_age_ms` to 0 and run `atoll config reload`.",
+    ),
+    (
+        "corrupted data",
+        "Replace the node, and keep its files until then. See \"Unreadable disks\" in docs/operations/resync.md.",
+    ),
+    (
+        "--new-incarnation",
+        "Restart the node with `--new-incarnation`, then run `atoll scrub --now`.",
+    ),
     ("writes are rejected", DISK),
     ("writes are failing", DISK),
     ("waiting for the disk", DISK),

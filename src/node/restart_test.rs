@@ -258,7 +258,9 @@ async fn partition_stopped_by_an_unreadable_row_resumes_without_a_restart() {
         ControlFlow::Break(())
     };
     let store = &node.handles().database.store;
-    store.scan(Family::Rows, &range.from, &range.to, &mut visit).unwrap();
+    store
+        .scan(Family::Rows, &range.from, &range.to, &mut visit)
+        .unwrap();
     store.write(&[corrupt], Durability::Synced).unwrap();
     assert!(call(&node, "PUT", "a").await.0.is_server_error());
     assert!(node.partition_view(id).stopped.is_some());

@@ -104,8 +104,8 @@ impl Actor for PartitionActor {
         let (services, partition) = (&self.services, self.handle.partition());
         let is_restart = activity.is_restart();
         while !self.end_suspension() {
- tokio::time::sleep(Duration::from_millis(limits::PARTITION_RESTART_DELAY_MS)).await;
-}
+            tokio::time::sleep(Duration::from_millis(limits::PARTITION_RESTART_DELAY_MS)).await;
+        }
         // Lock before flushing, so that the flush covers every write of the failed instance.
         let writer = Arc::clone(&self.writer).lock_owned().await;
         if is_restart && !mutation::is_on(Mutation::RestartWithoutDrain) {

@@ -191,10 +191,7 @@ impl ApplyQueue {
             }
             state.pinned_bytes += pinned_bytes;
             if state.pinned_bytes > PINNED_BYTES_MAX {
-                self.fail(
-                    state,
-                    "has stopped, so the Raft log cannot be purged",
-                );
+                self.fail(state, "has stopped, so the Raft log cannot be purged");
             }
             state.check().map(|()| checkpoint.min(state.floor.clone()))
         })
@@ -240,7 +237,7 @@ impl ApplyQueue {
             for entry in state.entries.drain(..count) {
                 state.memory_bytes -= memory_bytes(&entry);
                 state.floor = Some(entry.applied.clone());
-state.pinned_bytes = 0;
+                state.pinned_bytes = 0;
             }
         });
     }

@@ -108,8 +108,8 @@ impl PartitionHandle {
     /// [suspended](Self::is_suspended).
     pub async fn leave(&self) -> bool {
         if self.is_suspended() {
- self.apply_queue.reset();
-}
+            self.apply_queue.reset();
+        }
         self.call(PartitionMessage::Leave).await.is_some()
     }
 

@@ -186,7 +186,9 @@ impl PartitionEngine {
     /// Returns whether the partition has stopped and may be retried. A partition that has lost
     /// acknowledged writes stays stopped, because it would reuse their sequence numbers.
     pub(super) fn needs_retry(&self) -> bool {
-        matches!(self.blocked, Some(BlockReason::Stopped(_))) && self.in_flight.is_none() && self.reported_lost.len() < 2
+        matches!(self.blocked, Some(BlockReason::Stopped(_)))
+            && self.in_flight.is_none()
+            && self.reported_lost.len() < 2
     }
 
     /// Resumes a stopped partition from its stored state. It stops again if the cause persists.

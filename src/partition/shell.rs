@@ -165,7 +165,9 @@ impl PartitionShell {
                 // The partition may already have resumed and be writing an entry or a snapshot.
                 if engine.needs_recovery() {
                     engine.on_store_recovered();
-                } else if engine.needs_retry() { engine.retry(); }
+                } else if engine.needs_retry() {
+                    engine.retry();
+                }
             }
             PartitionMessage::Drain(done) => engine.drain(done),
         }

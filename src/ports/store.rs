@@ -127,9 +127,7 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// Stored data is corrupt. Identifies the file if the engine reports it.
-    #[error(
-        "corrupted data in {path}: {detail}; {CORRUPTION_ADVICE}"
-    )]
+    #[error("corrupted data in {path}: {detail}; {CORRUPTION_ADVICE}")]
     Corrupted {
         /// Data directory.
         path: PathBuf,

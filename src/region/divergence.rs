@@ -40,8 +40,8 @@ pub(super) struct Salvager {
     pub(super) groups: Arc<GroupTable>,
     pub(super) table: Arc<PartitionTable>,
     pub(super) salvage: Arc<SalvageRequests>,
-pub(super) local_replica: Arc<LocalReplica>,
-pub(super) database: Database,
+    pub(super) local_replica: Arc<LocalReplica>,
+    pub(super) database: Database,
 }
 
 impl Salvager {
@@ -59,7 +59,10 @@ impl Salvager {
             .partitions()
             .map(|partition| self.request_merge(node, partition, leader.term));
         let response = combine(join_all(requests).await);
-        let is_unmerged = matches!(response, Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { .. })));
+        let is_unmerged = matches!(
+            response,
+            Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { .. }))
+        );
         let mut is_discarded = false;
         self.departures.update(group, |departure| {
             self.on_response(group, departure, (node, leader), response.as_ref());

@@ -236,8 +236,8 @@ impl RaftParts {
             groups: Arc::clone(&self.groups),
             table: Arc::clone(&self.table),
             salvage: self.salvage,
-local_replica: Arc::clone(&self.local_replica),
-database: self.database.clone(),
+            local_replica: Arc::clone(&self.local_replica),
+            database: self.database.clone(),
         });
         let dropper = Arc::new(ReplicaDropper {
             consensus: Arc::clone(&consensus),

@@ -147,9 +147,7 @@ pub enum IdentityError {
     )]
     Missing { dir: PathBuf },
     /// The identity cannot be parsed.
-    #[error(
-        "the identity of the data directory {dir} cannot be read ({text:?}); {CORRUPTION_ADVICE}"
-    )]
+    #[error("the identity of the data directory {dir} cannot be read ({text:?}); {CORRUPTION_ADVICE}")]
     Unreadable {
         dir: PathBuf,
         /// The stored value, truncated to 200 bytes.

@@ -137,11 +137,11 @@ impl<A: Supervised> Restarter<A> {
             ..
         } = &*self.leaf;
         let backoff = spec.backoff.delay(record.lock().on_crashed(&failure));
-let delay = match self.actor.on_failure(phase, &failure) {
-Directive::Restart => backoff,
-Directive::RestartAfter(delay) => delay,
-Directive::Escalate => return Err(failure),
-};
+        let delay = match self.actor.on_failure(phase, &failure) {
+            Directive::Restart => backoff,
+            Directive::RestartAfter(delay) => delay,
+            Directive::Escalate => return Err(failure),
+        };
         let error = error_chain(failure.as_ref());
         tracing::error!(%node, worker = %path, %error, ?delay, "worker failed; restarting it");
         failed.scope.wait().await;

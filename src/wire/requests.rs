@@ -129,7 +129,7 @@ impl PeerRequest {
             | Self::Log(..)
             | Self::LogEnds
             | Self::Relay(_)
-| Self::Rollback
+            | Self::Rollback
             | Self::Departure(_)
             | Self::Status
             | Self::Digest

@@ -3,6 +3,8 @@
 //! Each archive in `tests/compatibility` holds the data directories of a three-node region, a
 //! backup, their test keys, and the output of some commands. Never modify or replace an archive.
 
+mod features;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -132,8 +134,11 @@ fn tar(cluster: &Cluster, mode: &str, archive: &Path, members: &[&str]) {
     assert!(tar.status().unwrap().success());
 }
 
-fn archives() -> Vec<PathBuf> {
-    let archives: Vec<_> = files(Path::new(ARCHIVES)).into_keys().collect();
+fn archives(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let archives: Vec<_> = paths.filter(|path| path.is_file()).collect();
     assert!(!archives.is_empty());
     archives
 }
@@ -160,7 +165,7 @@ async fn check_reads(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_directories_of_all_releases_open() {
-    for archive in archives() {
+    for archive in archives(Path::new(ARCHIVES)) {
         let cluster = prepare(3, "read_only = true").await;
         tar(&cluster, "-xzf", &archive, &[]);
         // Re-encodes every row and recomputes the digests, which must match the stored bytes.
@@ -184,7 +189,7 @@ async fn data_directories_of_all_releases_open() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_of_all_releases_restore() {
-    for archive in archives() {
+    for archive in archives(Path::new(ARCHIVES)) {
         let cluster = prepare(1, "read_only = true").await;
         tar(&cluster, "-xzf", &archive, &["backup", "keys", "reads.json"]);
         start(&cluster).await;

@@ -119,7 +119,11 @@ async fn wal_corruption_fails_startup_with_file_name() {
     assert_eq!(failed.status.code(), Some(1));
     let name = log.file_name().unwrap().to_str().unwrap();
     assert!(failed.log.contains(name), "{name} in {}", failed.log);
-    assert!(failed.log.contains("replace the node") && !failed.log.contains("from a backup"), "{}", failed.log);
+    assert!(
+        failed.log.contains("replace the node") && !failed.log.contains("from a backup"),
+        "{}",
+        failed.log
+    );
     let output = atoll(&["verify", "--data", us.data().to_str().unwrap()]);
     output.expect(1).expect_stderr(&[name]);
     // Restoring the byte makes all data readable again.

@@ -259,14 +259,22 @@ async fn erasure_is_repeated(cluster: &Cluster, count: usize) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for two erasures"]
 async fn erasure_is_repeated_in_a_restored_region() {
-    erasure_is_repeated(&Cluster::builder().regions(2).nodes(1).partitions(4).start().await, 1).await;
+    erasure_is_repeated(
+        &Cluster::builder().regions(2).nodes(1).partitions(4).start().await,
+        1,
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for four erasures"]
 async fn erasure_is_repeated_on_restored_nodes() {
     for count in [1, 2] {
-        erasure_is_repeated(&Cluster::builder().regions(1).nodes(3).partitions(4).start().await, count).await;
+        erasure_is_repeated(
+            &Cluster::builder().regions(1).nodes(3).partitions(4).start().await,
+            count,
+        )
+        .await;
     }
 }
 

@@ -208,16 +208,16 @@ impl Handles {
                 membership: OnceLock::new(),
             }),
         };
-            // Bucket policies belong to this engine, but the global engine replicates access keys.
-            let authorizer = Arc::new(Authorizer {
-                namespaces: Arc::clone(&namespaces),
-                access: Arc::clone(&access),
-                clock: Arc::clone(global.map_or(&clock, |global| &global.clock)),
-                peers: Arc::clone(&scope.global_peers),
-                groups: Arc::clone(global.map_or(&groups, |global| &global.groups)),
-                partitions: Arc::clone(global.map_or(&partitions, |global| &global.partitions)),
-            });
-let keys = Arc::clone(&authorizer);
+        // Bucket policies belong to this engine, but the global engine replicates access keys.
+        let authorizer = Arc::new(Authorizer {
+            namespaces: Arc::clone(&namespaces),
+            access: Arc::clone(&access),
+            clock: Arc::clone(global.map_or(&clock, |global| &global.clock)),
+            peers: Arc::clone(&scope.global_peers),
+            groups: Arc::clone(global.map_or(&groups, |global| &global.groups)),
+            partitions: Arc::clone(global.map_or(&partitions, |global| &global.partitions)),
+        });
+        let keys = Arc::clone(&authorizer);
         let engines = Arc::<Engines>::default();
         let hosted = Arc::clone(&engines);
         let checker = Arc::new(HealthChecker {
@@ -233,7 +233,7 @@ let keys = Arc::clone(&authorizer);
             workers: parts.workers.clone(),
             placements: Counterparts::default(),
             pending_placements: Box::new(move || hosted.pending()),
-rejects_access_keys: Box::new(move || keys.rejects_stale_keys()),
+            rejects_access_keys: Box::new(move || keys.rejects_stale_keys()),
             resync_progress: Arc::default(),
             log_retention_bytes: parts.replication.log_retention_bytes,
         });
@@ -246,7 +246,7 @@ rejects_access_keys: Box::new(move || keys.rejects_stale_keys()),
                 Arc::clone(&peers),
                 Arc::clone(&violations),
             )),
-authorizer,
+            authorizer,
             consumers: Arc::new(ConsumerCatalog::new(
                 Arc::clone(&database.store),
                 Arc::clone(&partitions),

@@ -79,7 +79,7 @@ pub fn erasable_conflicts(
     store: &dyn Store,
     range: &KeyRange,
     scope: &Scope,
- until: Option<WallTime>,
+    until: Option<WallTime>,
 ) -> Result<(WriteSet, Option<KeyRange>), ReadError> {
     let (mut set, mut keys, mut deletions, mut next) = (WriteSet::new(), 0, 0, None);
     scan(store, Family::ConflictLog, range, |key, value| {
@@ -89,7 +89,7 @@ pub fn erasable_conflicts(
         }
         keys += 1;
         let entry = decode_conflict_log_entry(value)?;
-if scope.covers(&entry.record) && until.is_none_or(|until| entry.losing_version.hlc.wall() <= until) {
+        if scope.covers(&entry.record) && until.is_none_or(|until| entry.losing_version.hlc.wall() <= until) {
             set.delete(Family::ConflictLog, &ConflictLogKey::decode(key)?.encode());
             deletions += 1;
         }

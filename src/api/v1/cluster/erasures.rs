@@ -90,7 +90,7 @@ impl Erasure {
             state: if view.is_complete { "complete" } else { "pending" }.to_owned(),
             requested_at: format_wall_time(view.job.requested_at),
             deleted_rows: view.rows,
-repeat: view.job.is_repeat(),
+            repeat: view.job.is_repeat(),
             regions: regions.collect(),
         })
     }

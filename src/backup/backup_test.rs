@@ -15,7 +15,7 @@ use crate::node::test_cluster::{ClusterNode, TestCluster, check, until, wait_unt
 use crate::ports::clock::format_wall_time;
 
 pub(crate) const WRITER: &str = "region = 'us'\ninterval_ms = 3600000";
-const READER: &str = "read_only = true";
+pub(super) const READER: &str = "read_only = true";
 const VERSIONING: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
 const SETTINGS: [(&str, &str); 3] = [
     ("carts", r#"{"conflict_policy": "siblings", "quota_records": 1}"#),
@@ -33,7 +33,7 @@ pub(crate) fn table(target: &TempDir, options: &str) -> String {
     )
 }
 
-async fn finish(node: &ClusterNode, operation: &str) -> Value {
+pub(super) async fn finish(node: &ClusterNode, operation: &str) -> Value {
     finish_in(node, "main", operation).await
 }
 
@@ -59,7 +59,7 @@ pub(crate) async fn run(node: &ClusterNode, operation: &str) -> Value {
     job["rows"].take()
 }
 
-async fn assert_fails(node: &ClusterNode, operation: &str, cause: &str) {
+pub(super) async fn assert_fails(node: &ClusterNode, operation: &str, cause: &str) {
     let job = finish(node, operation).await;
     assert!(
         job["state"] == "failed" && job["message"].as_str().unwrap().contains(cause),
@@ -75,18 +75,18 @@ pub(crate) async fn restore_point(node: &ClusterNode) -> String {
     time
 }
 
-async fn put(node: &ClusterNode, key: &str, seed: &str) {
+pub(super) async fn put(node: &ClusterNode, key: &str, seed: &str) {
     node.s3(&format!("PUT /photos/{key}"), &[], &content(seed, 200_000))
         .await
         .expect(200);
 }
 
-async fn has_object(node: &ClusterNode, key: &str, seed: &str) -> bool {
+pub(super) async fn has_object(node: &ClusterNode, key: &str, seed: &str) -> bool {
     node.s3(&format!("GET /photos/{key}"), &[], "").await.body == content(seed, 200_000)
 }
 
 /// Returns the files that hold the data of objects from [`put`].
-fn large_files(target: &TempDir) -> Vec<PathBuf> {
+pub(super) fn large_files(target: &TempDir) -> Vec<PathBuf> {
     let list = |path| {
         fs::read_dir(path)
             .into_iter()
@@ -308,7 +308,7 @@ async fn prune_removes_only_the_data_that_no_restore_point_needs() {
     )
     .await;
     put(node, "kept", "mistake").await;
-    run(node, "restore?namespace=photos").await;
+    run(node, "restore?namespace=photos&force=true").await;
     assert!(has_object(node, "kept", "kept").await);
     cluster.stop().await;
 }

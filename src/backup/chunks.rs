@@ -185,6 +185,21 @@ impl ChunkReader {
         Ok(reader)
     }
 
+    pub(super) fn contains(&self, id: ChunkId) -> bool {
+        self.locations.contains_key(&id.into())
+    }
+
+    /// Returns the error for an object whose chunks the backup does not contain.
+    pub(super) fn no_data(&self) -> BackupError {
+        let reason = self
+            .unreadable
+            .as_deref()
+            .unwrap_or("it was lost before it was archived");
+        BackupError::NoData {
+            reason: reason.to_owned(),
+        }
+    }
+
     /// Returns the data chunks of a version in order, or `None` if the backup does not have them all.
     pub(super) async fn chunks_of(
         &self,

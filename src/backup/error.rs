@@ -18,10 +18,8 @@ pub(crate) enum BackupError {
         "the backup file {file} is corrupt ({reason}): recover it from a copy, or use another backup or restore point"
     )]
     Corrupt { file: String, reason: String },
-    #[error(
-        "the data of {object} is not in the backup ({reason}): pass --skip-corrupt to restore everything else"
-    )]
-    NoData { object: String, reason: String },
+    #[error("its data is not in the backup ({reason})")]
+    NoData { reason: String },
     #[error(
         "cannot read {file}, because it is {state}: configure the key_file with which the backup was written"
     )]

@@ -18,12 +18,12 @@ use crate::backup::error::BackupError;
 use crate::backup::jobs::Progress;
 use crate::backup::manifest::Manifest;
 use crate::backup::target::{Target, temporary_directory};
-use crate::model::backup::{BatchKind, bases_at};
+use crate::model::backup::{Batch, BatchKind, bases_at};
 use crate::model::change::ChangeMeta;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Namespace, PartitionCount, PartitionId};
 use crate::model::partition::{Delivery, PartitionState, delivery};
-use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::partitioning::{SYSTEM_PARTITION, partition_of};
 use crate::model::record::{RecordId, RowId};
 use crate::model::rows::{self, Row};
 use crate::model::workspace::RowSource as _;
@@ -91,6 +91,8 @@ pub(super) struct Image {
     pub(super) partitions: PartitionCount,
     /// The stored names of the namespaces that have, or once had, rows.
     pub(super) namespaces: Mutex<BTreeSet<Namespace>>,
+    /// The partitions that could not be read completely. Their rows must not be used.
+    damaged: Mutex<BTreeSet<PartitionId>>,
     contents: Contents,
     at: Hlc,
     /// Whether every change up to `at` is known to be archived.
@@ -98,16 +100,40 @@ pub(super) struct Image {
     _directory: TempDir,
 }
 
+/// A batch that is missing or corrupt.
+struct Damage {
+    /// Position in the manifest.
+    index: usize,
+    partitions: BTreeSet<PartitionId>,
+    error: BackupError,
+}
+
+/// Returns the partition and the position of the snapshot that precedes the snapshot at `index`, if
+/// the log between the two is complete.
+fn previous_snapshot(batches: &[Batch], index: usize, at: Hlc) -> Option<(PartitionId, usize)> {
+    match batches[index].kind {
+        BatchKind::Snapshot {
+            partition,
+            follows_gap: false,
+            ..
+        } => bases_at(&batches[..index], at).remove_entry(&partition),
+        _ => None,
+    }
+}
+
 impl Image {
     /// Reads the snapshots and replays the log. `reserve_bytes` of disk space are left free.
+    ///
+    /// A damaged snapshot is replaced by an older snapshot. A partition that still cannot be read is
+    /// reported as missing, unless it is the system partition, without which the build fails.
     pub(super) async fn build(
         (target, manifest): (&Target, &Manifest),
         at: Hlc,
         contents: Contents,
-        (scratch, reserve_bytes): (&Path, u64),
+        scratch: (&Path, u64),
         progress: &Progress,
     ) -> Result<Arc<Self>, BackupError> {
-        let (directory, partitions) = (temporary_directory(scratch)?, manifest.header.partitions);
+        let partitions = manifest.header.partitions;
         let mut bases = bases_at(&manifest.batches, at);
         if bases.len() < usize::from(partitions.get()) {
             return Err(BackupError::Rejected(
@@ -115,6 +141,51 @@ impl Image {
             ));
         }
         bases.retain(|partition, _| *partition == SYSTEM_PARTITION || !matches!(contents, Contents::Nothing));
+        loop {
+            let image = Self::create(manifest, at, contents.clone(), scratch).await?;
+            let damages = image.load(target, manifest, &bases, progress).await?;
+            let mut has_older = false;
+            for damage in &damages {
+                if let Some((partition, older)) = previous_snapshot(&manifest.batches, damage.index, at) {
+                    progress.warn(&format!("used an older snapshot, because {}", damage.error));
+                    bases.insert(partition, older);
+                    has_older = true;
+                }
+            }
+            if has_older {
+                continue;
+            }
+            for damage in damages {
+                if damage.partitions.contains(&SYSTEM_PARTITION) {
+                    return Err(damage.error);
+                }
+                for partition in damage.partitions {
+                    progress.add_missing(
+                        format!("all keys in partition {partition} of {}", partitions.get()),
+                        &damage.error,
+                    );
+                    image.damaged.lock().insert(partition);
+                }
+            }
+            return Ok(image);
+        }
+    }
+
+    /// Returns whether the state of a record is unknown, because its partition is damaged.
+    pub(super) fn is_unknown(&self, record: &RecordId) -> bool {
+        self.damaged
+            .lock()
+            .contains(&partition_of(&record.namespace, &record.key, self.partitions))
+    }
+
+    async fn create(
+        manifest: &Manifest,
+        at: Hlc,
+        contents: Contents,
+        (scratch, reserve_bytes): (&Path, u64),
+    ) -> Result<Arc<Self>, BackupError> {
+        let directory = temporary_directory(scratch)?;
+        let partitions = manifest.header.partitions;
         let is_complete = manifest.header.timeline.contains(at);
         let opening = BlockingWork::Threads.run(move || {
             let config = RocksConfig {
@@ -129,15 +200,14 @@ impl Image {
                 store,
                 partitions,
                 namespaces: Mutex::default(),
+                damaged: Mutex::default(),
                 contents,
                 at,
                 is_complete,
                 _directory: directory,
             })
         });
-        let image = Arc::new(opening.await??);
-        image.load(target, manifest, &bases, progress).await?;
-        Ok(image)
+        Ok(Arc::new(opening.await??))
     }
 
     async fn load(
@@ -146,7 +216,8 @@ impl Image {
         manifest: &Manifest,
         bases: &BTreeMap<PartitionId, usize>,
         progress: &Progress,
-    ) -> Result<(), BackupError> {
+    ) -> Result<Vec<Damage>, BackupError> {
+        let mut damages = Vec::new();
         let first = bases.values().copied().min().unwrap_or(0);
         let is_needed = |index: usize| match manifest.batches[index].kind {
             BatchKind::Snapshot { partition, .. } => bases.get(&partition) == Some(&index),
@@ -176,30 +247,57 @@ impl Image {
             if !is_needed(index) {
                 continue;
             }
-            let partition_of = |kind| match kind {
-                BlobKind::Records => current,
-                BlobKind::Commits(partition) => Some(partition),
-                BlobKind::Chunk(_) | BlobKind::References => None,
-            };
+            let mut unread: Vec<PartitionId> = replaying.keys().copied().collect();
+            unread.retain(|partition| current.is_none_or(|current| current == *partition));
             let reader = BatchReader::new(target, batch.id);
-            let mut blobs = reader.index().await?;
-            blobs.retain(|blob| {
-                partition_of(blob.kind).is_some_and(|partition| replaying.contains_key(&partition))
-            });
-            let mut blobs = reader.read(&blobs);
-            while let Some((blob, plain)) = blobs.try_next().await? {
-                let Some(mut parser) =
-                    partition_of(blob.kind).and_then(|partition| replaying.remove(&partition))
-                else {
-                    continue;
-                };
-                progress.advance(blob.stored_bytes());
-                progress.add_bytes(blob.stored_bytes());
-                let parser = self
-                    .run(move |image| image.apply(&mut parser, blob.kind, &plain).map(|()| parser))
-                    .await?;
-                replaying.insert(parser.state.partition, parser);
+            match self
+                .load_batch(&reader, current, &mut replaying, &mut unread, progress)
+                .await
+            {
+                Err(error) if error.is_corruption() => {
+                    let partitions = BTreeSet::from_iter(unread);
+                    replaying.retain(|partition, _| !partitions.contains(partition));
+                    damages.push(Damage {
+                        index,
+                        partitions,
+                        error,
+                    });
+                }
+                loaded => loaded?,
             }
+        }
+        Ok(damages)
+    }
+
+    /// Applies a log batch, or the snapshot of the partition `snapshot`. After an error, `unread` has
+    /// the partitions that may have further blobs in the batch.
+    async fn load_batch(
+        self: &Arc<Self>,
+        reader: &BatchReader,
+        snapshot: Option<PartitionId>,
+        replaying: &mut BTreeMap<PartitionId, SnapshotParser>,
+        unread: &mut Vec<PartitionId>,
+        progress: &Progress,
+    ) -> Result<(), BackupError> {
+        let owner = |kind| match kind {
+            BlobKind::Records => snapshot,
+            BlobKind::Commits(partition) => Some(partition),
+            BlobKind::Chunk(_) | BlobKind::References => None,
+        };
+        let mut blobs = reader.index().await?;
+        blobs.retain(|blob| owner(blob.kind).is_some_and(|partition| replaying.contains_key(&partition)));
+        *unread = blobs.iter().rev().filter_map(|blob| owner(blob.kind)).collect();
+        let mut blobs = reader.read(&blobs);
+        while let Some((blob, plain)) = blobs.try_next().await? {
+            let Some(mut parser) = unread.pop().and_then(|partition| replaying.remove(&partition)) else {
+                continue;
+            };
+            progress.advance(blob.stored_bytes());
+            progress.add_bytes(blob.stored_bytes());
+            let parser = self
+                .run(move |image| image.apply(&mut parser, blob.kind, &plain).map(|()| parser))
+                .await?;
+            replaying.insert(parser.state.partition, parser);
         }
         Ok(())
     }

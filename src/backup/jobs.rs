@@ -28,6 +28,11 @@ use crate::ports::entropy::Entropy;
 
 const PENDING: &str = "backup-job:pending:";
 const FINISHED: &str = "backup-job:finished:";
+const MISSING: &str = "backup-job:missing:";
+/// Number of entries in one record of a restore's missing data. An entry has up to about 2 KiB.
+const MISSING_PAGE_ENTRIES: usize = 200;
+/// Maximum number of listed entries of missing data, which every node stores.
+const MISSING_MAX: usize = 100_000;
 /// Time for which the result of a job is kept.
 const RESULT_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Interval between updates of a running job's record.
@@ -107,13 +112,13 @@ pub(crate) struct Report {
     pub(crate) examples: Vec<String>,
 }
 
-/// Collects the [`Report`] of a running operation.
+/// Collects the [`Report`] of a running operation, and the names of missing data with the reasons.
 #[derive(Debug)]
-pub(crate) struct Progress(Mutex<(Report, Instant)>);
+pub(crate) struct Progress(Mutex<(Report, Instant)>, Mutex<BTreeMap<String, String>>);
 
 impl Default for Progress {
     fn default() -> Self {
-        Self(Mutex::new((Report::default(), Instant::now())))
+        Self(Mutex::new((Report::default(), Instant::now())), Mutex::default())
     }
 }
 
@@ -141,6 +146,33 @@ impl Progress {
         if *count <= EXAMPLES_MAX {
             report.examples.extend(example());
         }
+    }
+
+    pub(super) fn warn(&self, warning: &str) {
+        self.count("warning", || Some(format!("warning: {warning}")));
+    }
+
+    /// Records data that a restore could not make readable.
+    pub(super) fn add_missing(&self, name: String, reason: &impl ToString) {
+        let mut missing = self.1.lock();
+        if missing.len() >= MISSING_MAX || missing.insert(name, reason.to_string()).is_none() {
+            self.count("missing", || None);
+        }
+    }
+
+    /// Returns the number of rows with an outcome.
+    pub(super) fn total(&self, outcome: &str) -> u64 {
+        self.0.lock().0.rows.get(outcome).copied().unwrap_or(0)
+    }
+
+    /// Describes up to `limit` entries of missing data.
+    pub(super) fn missing(&self, limit: usize) -> Vec<String> {
+        let missing = self.1.lock();
+        missing
+            .iter()
+            .take(limit)
+            .map(|(name, reason)| format!("{name}: {reason}"))
+            .collect()
     }
 
     pub(crate) fn report(&self) -> Report {
@@ -227,6 +259,25 @@ impl Jobs {
             ],
         };
         self.iam.write_all(writes).await
+    }
+
+    /// Stores the list of missing data, which can exceed the size of one record.
+    async fn store_missing(&self, id: JobId, missing: &[String]) -> Result<(), RegionError> {
+        let expires_at = Some(self.log.clock.now().plus(RESULT_RETENTION));
+        for (page, entries) in missing.chunks(MISSING_PAGE_ENTRIES).enumerate() {
+            let write = iam_values::put(&format!("{MISSING}{id}:{page}"), &entries);
+            self.iam.write_all(vec![write.expiring_at(expires_at)]).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns a page of the data that a failed restore is missing. The list ends with an empty page.
+    pub(crate) fn missing(&self, job: &Job, page: u64) -> Result<Vec<String>, RegionError> {
+        let key = format!("{MISSING}{}:{page}", job.id);
+        let entries: Option<Vec<String>> = iam_values::get(self.log.database.store.as_ref(), &key)?;
+        Ok(entries
+            .filter(|_| job.state == JobState::Failed)
+            .unwrap_or_default())
     }
 
     fn finished(&self, id: JobId) -> Result<Option<Job>, RegionError> {
@@ -326,6 +377,9 @@ impl Jobs {
             Err(error) => (JobState::Failed, error.to_string()),
         };
         job.report = progress.report();
+        if job.state == JobState::Failed {
+            self.store_missing(job.id, &progress.missing(MISSING_MAX)).await?;
+        }
         tracing::info!(job = %job.id, kind = <&str>::from(&job.kind), state = <&str>::from(job.state), result = job.message, "ran a backup job");
         self.store(&job).await.map(|()| job.state == JobState::Succeeded)
     }

@@ -13,7 +13,9 @@
 //! - `archiver` adds log entries and snapshots, and `chunks` adds the object data that they refer to.
 //! - `prune` removes expired data, `verify` reads everything back, and `repair` replaces damaged files.
 //! - `image` reconstructs the rows as of a time. `restore` and `reconcile` write them to the cluster.
-//! - `placement` keeps restored data in its placement.
+//! - `settings` and `system_records` restore everything else, and `lost_objects` repairs object data.
+//! - `placement` keeps restored data in its placement, and `restore_guard` closes a placement whose
+//!   data is missing.
 
 mod archiver;
 #[cfg(test)]
@@ -28,6 +30,7 @@ mod envelope;
 mod error;
 mod image;
 mod jobs;
+mod lost_objects;
 pub(crate) mod manifest;
 mod owned_cold;
 mod placement;
@@ -38,9 +41,14 @@ mod reconcile;
 mod repair;
 mod replace;
 mod restore;
+mod restore_guard;
 mod restore_point;
+#[cfg(test)]
+mod restore_test;
 mod service;
+mod settings;
 mod sites;
+mod system_records;
 mod target;
 mod verify;
 mod worker;

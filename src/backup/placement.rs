@@ -1,19 +1,29 @@
-//! Keeps restored data in its placement, and recreates bindings (decision 0085).
+//! Keeps restored data in its placement, and recreates placements and bindings (decision 0085).
 //!
 //! A backup contains the data of one engine, and only an engine of the same name may read it.
 
+use std::collections::BTreeSet;
+
 use futures_util::TryStreamExt as _;
+use tokio::time::Instant;
 
 use crate::backup::error::BackupError;
 use crate::backup::manifest::Manifest;
 use crate::backup::reconcile::Reconciler;
 use crate::backup::restore::{RETRY_TIME, Restore};
 use crate::backup::service::Backups;
+use crate::catalog::restore::RestoreState;
+use crate::catalog::system_records;
 use crate::model::binding::{Assignment, location_name};
 use crate::model::errors::RegionError;
-use crate::model::ids::Namespace;
+use crate::model::ids::{Namespace, RegionId};
 use crate::model::namespace::NamespaceChange;
+use crate::model::placement::{Placement, PlacementName, Transit};
+use crate::model::region_list::MemberState;
 use crate::model::request::{Action, Request};
+use crate::ports::store::Store;
+use crate::wire::agreement;
+use crate::wire::region_list::decode_region_list;
 
 /// Checks that a backup belongs in this engine. Must precede any read of the backup's data.
 pub(super) fn check_source(backups: &Backups, manifest: &Manifest) -> Result<(), BackupError> {
@@ -75,32 +85,118 @@ pub(super) async fn claim(reconciler: &Reconciler<'_>) -> Result<bool, BackupErr
     }
 }
 
-/// Returns the bindings and tenant restrictions that a restore must recreate, in that order. Existing
-/// bindings are kept, because their placements may have data.
-pub(super) fn missing_bindings(restore: &Restore<'_>) -> Result<Vec<(Namespace, Assignment)>, BackupError> {
-    let (backups, mut missing) = (restore.backups, restore.settings.bindings.all());
-    missing.retain(|(name, _)| {
-        restore.request.is_whole_cluster()
-            && backups
-                .namespaces
-                .bindings
-                .read(name, |state| state.current.locations.is_empty())
-    });
-    missing.sort_by_key(|(name, _)| name.is_whole_tenant());
-    for (name, assignment) in &missing {
-        let mut placements = assignment.locations.iter().flatten();
-        if let Some(unknown) = placements.find(|placement| !backups.placements.exists(**placement)) {
-            return Err(BackupError::Rejected(format!(
-                "the backup assigns {name} to placement {unknown}, which this cluster does not have, \
-                 so nothing was changed: create it with `atoll placement create`"
-            )));
+/// The placements and bindings that a restore of the whole cluster recreates.
+#[derive(Default)]
+pub(super) struct PlacementPlan {
+    /// The original definitions, limited to the regions of this cluster.
+    definitions: Vec<Placement>,
+    /// Bindings, followed by tenant restrictions. Existing bindings are kept, because their
+    /// placements may have data.
+    bindings: Vec<(Namespace, Assignment)>,
+}
+
+impl PlacementPlan {
+    /// Fails if data would have to be restored to a region that the operator has not chosen.
+    pub(super) async fn new(restore: &Restore<'_>) -> Result<Self, BackupError> {
+        let backups = restore.backups;
+        if !restore.request.is_whole_cluster() || backups.scope.placement.is_some() {
+            return Ok(Self::default());
+        }
+        let mut definitions = restore.image.run(|image| definitions(&image.store)).await?;
+        let list = backups.log.peers.list();
+        definitions.retain_mut(|placement| {
+            placement.members.retain(|member| {
+                matches!(member.state, MemberState::Active | MemberState::Joining)
+                    && list.state(&member.region) == Some(MemberState::Active)
+            });
+            let name = placement.id.name;
+            let is_restorable = !placement.members.is_empty() || backups.placements.exists(name);
+            if !is_restorable {
+                restore.progress.warn(&format!(
+                    "this cluster has none of the regions of placement {name}"
+                ));
+            }
+            is_restorable
+        });
+        let mut bindings = restore.settings.bindings.all();
+        let live = &backups.namespaces.bindings;
+        bindings.retain(|(name, _)| live.read(name, |state| state.current.locations.is_empty()));
+        bindings.sort_by_key(|(name, _)| name.is_whole_tenant());
+        let is_known = |name: PlacementName| {
+            backups.placements.exists(name) || definitions.iter().any(|placement| placement.id.name == name)
+        };
+        for (name, assignment) in &bindings {
+            if let Some(unknown) = assignment
+                .locations
+                .iter()
+                .flatten()
+                .find(|placement| !is_known(**placement))
+            {
+                return Err(BackupError::Rejected(format!(
+                    "the backup assigns {name} to placement {unknown}, which has no regions in this \
+                     cluster, so nothing was changed: choose them with --place {unknown}=REGION,... or \
+                     with `atoll placement create`"
+                )));
+            }
+        }
+        Ok(Self {
+            definitions,
+            bindings,
+        })
+    }
+
+    /// Creates the placements and the bindings. Each placement with a namespace stays closed until
+    /// its own backup is restored.
+    pub(super) async fn apply(&self, restore: &Restore<'_>) -> Result<(), BackupError> {
+        let backups = restore.backups;
+        let admin = &backups.placement_admin;
+        for placement in &self.definitions {
+            let name = placement.id.name;
+            restore.progress.start(&format!("creating placement {name}"), 0);
+            let deadline = Instant::now() + RETRY_TIME;
+            let live = admin.get(name).unwrap_or(placement);
+            let regions: BTreeSet<RegionId> = live.linked().collect();
+            // An existing placement keeps its regions, but must not allow more transit than before.
+            let transit = Some(placement.transit).filter(|transit| *transit == Transit::Redirect);
+            admin
+                .put(name, &regions, (transit, Some(live.partitions)), deadline)
+                .await?;
+        }
+        let used: BTreeSet<PlacementName> = self
+            .bindings
+            .iter()
+            .filter(|(name, _)| !name.is_whole_tenant())
+            .filter_map(|(_, assignment)| assignment.location())
+            .collect();
+        for name in used {
+            let expectation = RestoreState::expect_data(admin.get(name)?.id, true);
+            backups.jobs.iam.write_all(vec![expectation]).await?;
+        }
+        for (name, assignment) in &self.bindings {
+            assign(backups, name, assignment.clone()).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the placements in the newest region list for which a backup has a vote.
+fn definitions(store: &dyn Store) -> Result<Vec<Placement>, BackupError> {
+    let mut newest = None;
+    for record in system_records::record_ids(store, &Namespace::system())? {
+        if agreement::is_region_list_vote(&record)
+            && let Some(payload) = system_records::newest_payload(store, &record)?
+        {
+            newest = newest.max(agreement::decode(&payload)?.into_accepted());
         }
     }
-    Ok(missing)
+    match newest {
+        Some((.., list)) => Ok(decode_region_list(&list)?.placements().to_vec()),
+        None => Ok(Vec::new()),
+    }
 }
 
 /// Binds a namespace or restricts a tenant.
-pub(super) async fn assign(backups: &Backups, name: &Namespace, to: Assignment) -> Result<(), RegionError> {
+async fn assign(backups: &Backups, name: &Namespace, to: Assignment) -> Result<(), RegionError> {
     let change = NamespaceChange {
         claims_global_name: backups.global_bucket_names,
         ..NamespaceChange::default()

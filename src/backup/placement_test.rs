@@ -7,7 +7,7 @@ use tempfile::tempdir;
 
 use crate::backup::backup_test::{finish_in, restore_point};
 use crate::node::placed_features_test::{BUCKET_IN_EU, regions, start, with_auth_key};
-use crate::node::test_cluster::ClusterNode;
+use crate::node::test_cluster::{ClusterNode, until};
 
 const RECORD: &str = "/v1/data/users/registers/secret-key";
 
@@ -96,7 +96,8 @@ async fn restores_keep_data_in_its_placement() {
     run(us, "main", "restore?all=true", "succeeded").await;
     assert_eq!(settings(us, "users").await["placement"], "eu");
     assert_eq!(settings(us, "acme%2F").await["placements"][0], "eu");
-    assert!(us.rows("users").await.is_empty());
+    let read = us.request(&format!("GET {RECORD}"), &[], "").await;
+    read.problem_containing(503, "unavailable", "has not been restored");
     run(us, "eu", "restore?all=true", "succeeded").await;
     // The global backup predates this namespace.
     us.wait_for_value("/v1/data/copy/registers/secret-key", "secret-value")
@@ -137,6 +138,13 @@ async fn backups_that_cannot_run_are_reported() {
             .await;
         rejected.problem_containing(409, "conflict", cause);
     }
+    until(async || {
+        let conditions = us.handles().conditions.all();
+        conditions
+            .iter()
+            .any(|condition| condition.summary == "no backup covers placement eu")
+    })
+    .await;
     assert!(!outside.exists() && !unknown.exists());
     cluster.stop().await;
 }

@@ -3,6 +3,7 @@
 //! Only differences are written, so repeating an interrupted restore continues it. In a versioned
 //! bucket, versions that were written after the restore point remain as noncurrent versions.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -12,7 +13,11 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use crate::backup::error::BackupError;
 use crate::backup::image::Image;
+use crate::backup::lost_objects::{Checked, ObjectRepair};
 use crate::backup::restore::{Restore, retry};
+use crate::backup::service::Backups;
+use crate::catalog::kms_keys;
+use crate::coordinator::kms_keys::KmsError;
 use crate::model::bucket::{ObjectQuery, Versioning};
 use crate::model::errors::RegionError;
 use crate::model::feed::{Event, Selector, Value};
@@ -39,12 +44,21 @@ use crate::wire::values;
 /// Number of concurrent writes of records, which lets them share commits.
 const WRITES_IN_FLIGHT: usize = 512;
 /// Number of concurrent writes of objects with chunks. Each buffers a few chunks.
-const UPLOADS_IN_FLIGHT: usize = 8;
+pub(super) const UPLOADS_IN_FLIGHT: usize = 8;
 const READ_AHEAD_CHUNKS: usize = 3;
 /// The column family of the image in which the rows that need no write are marked.
 const UNCHANGED_ROWS_FAMILY: Family = Family::Staging;
 
 type Pages<'a> = BoxStream<'a, Result<Vec<Event>, BackupError>>;
+
+/// Live rows, grouped by their relation to the image.
+#[derive(Default)]
+struct Comparison {
+    equal: Vec<Event>,
+    different: Vec<Event>,
+    /// The rows that the image does not have.
+    extra: Vec<Event>,
+}
 
 /// Restores one namespace.
 pub(super) struct Reconciler<'a> {
@@ -55,22 +69,163 @@ pub(super) struct Reconciler<'a> {
 }
 
 impl Reconciler<'_> {
-    /// Checks that the backup has the data of every object. Returns the total size of the rows.
+    /// Repairs and marks the live rows that match the image, and checks that the restore may replace
+    /// the other rows. Changes no row. Returns the total size of the image's rows.
     pub(super) async fn check(&self) -> Result<u64, BackupError> {
-        let (mut pages, mut total) = (self.wanted_pages(), 0);
+        let Restore {
+            request, progress, ..
+        } = self.restore;
+        let mut replaced = 0;
+        let mut example = None;
+        let mut pages = self.live_pages(None);
+        while !self.destination.is_whole_tenant()
+            && let Some(page) = pages.try_next().await?
+        {
+            let Comparison {
+                equal,
+                mut different,
+                mut extra,
+            } = self.compare(page).await?;
+            let checks: Vec<_> = equal
+                .into_iter()
+                .map(|event| self.keep_if_readable(event))
+                .collect();
+            let kept: Vec<_> = stream::iter(checks)
+                .buffer_unordered(UPLOADS_IN_FLIGHT)
+                .try_collect()
+                .await?;
+            self.mark_unchanged(kept.into_iter().flatten().collect()).await?;
+            extra.retain(|event| !request.keeps_extra && !is_delete_marker(event));
+            different.append(&mut extra);
+            different.retain(|event| !self.is_erased(&event.row));
+            replaced += different.len();
+            example = example.or_else(|| Some(row_name(&self.destination, &different.first()?.row)));
+        }
+        if let Some(example) = example.filter(|_| !request.may_replace_rows()) {
+            let problem = format!(
+                "the restore would delete or overwrite {example} ({replaced} in total), so no key was \
+                 changed: pass --lost to only repair unreadable objects, --at to roll a namespace back \
+                 in place, or --force to replace the live data"
+            );
+            if !request.is_dry_run {
+                return Err(BackupError::Rejected(problem));
+            }
+            progress.warn(&problem);
+        }
+        let mut total = 0;
+        let mut pages = self.wanted_pages();
         while let Some(page) = pages.try_next().await? {
-            for event in &page {
-                total += size_of_data(event);
-                if let Some(Value::Object(object)) = &event.value
-                    && !self.restore.request.skips_corrupt
-                    && !self.is_erased(&event.row)
-                {
-                    self.chunks_of(&event.row.record.key, object).await?;
-                }
+            total += page.iter().map(size_of_data).sum::<u64>();
+        }
+        progress.advance(1);
+        Ok(total)
+    }
+
+    /// Returns the live row, unless it is an object whose data must be uploaded again.
+    async fn keep_if_readable(&self, event: Event) -> Result<Option<Event>, BackupError> {
+        let checked = match &event.value {
+            Some(Value::Object(object)) if !self.is_erased(&event.row) => {
+                self.repair(&event.row.record.key, object).await?
+            }
+            _ => Some(Checked::Intact),
+        };
+        let Some(checked) = checked else { return Ok(None) };
+        checked.count(self.restore.progress, || row_name(&self.destination, &event.row));
+        Ok(Some(event))
+    }
+
+    /// Makes the data of a live version readable. Returns `None` if the backup cannot supply its
+    /// chunks, although it may have the same data in other chunks.
+    async fn repair(&self, key: &Key, live: &ObjectView) -> Result<Option<Checked>, BackupError> {
+        let repair = ObjectRepair {
+            backups: self.restore.backups,
+            chunks: &self.restore.chunks,
+            progress: self.restore.progress,
+            is_dry_run: self.restore.request.is_dry_run,
+        };
+        match Box::pin(retry(|| repair.repair(&self.destination, key, &live.version))).await {
+            Err(error) if error.is_corruption() => Ok(None),
+            checked => checked.map(Some),
+        }
+    }
+
+    /// Reports the objects whose KMS key this cluster cannot use. A key that was disabled or
+    /// destroyed on purpose only causes a warning.
+    async fn check_kms_keys(&self, wanted: &[Event]) -> Result<(), BackupError> {
+        let Restore {
+            backups,
+            progress,
+            image,
+            settings,
+            request,
+            ..
+        } = self.restore;
+        let tenant = self.destination.tenant();
+        let mut rows_by_key = BTreeMap::<_, Vec<&RowId>>::new();
+        for event in wanted {
+            if let Some(Value::Object(object)) = &event.value
+                && let Some(key) = object
+                    .version
+                    .encryption
+                    .envelope()
+                    .and_then(|envelope| envelope.kms_key)
+                && !self.is_erased(&event.row)
+            {
+                rows_by_key.entry(key).or_default().push(&event.row);
             }
         }
-        self.restore.progress.advance(1);
-        Ok(total)
+        for ((name, id), rows) in rows_by_key {
+            let Err(error) = backups.kms_keys.for_reading(tenant, (name, id)).await else {
+                continue;
+            };
+            if matches!(error, KmsError::Disabled(_) | KmsError::Destroyed(_)) {
+                progress.warn(&format!(
+                    "{} is unreadable: {error}",
+                    row_name(&self.destination, rows[0])
+                ));
+                continue;
+            }
+            // A dry run has not imported the keys.
+            if request.is_dry_run {
+                let prefix = settings.kms_prefix(tenant);
+                let keys = image
+                    .run(move |image| Ok(kms_keys::list(&image.store, &prefix)?))
+                    .await?;
+                let key = keys.iter().find(|key| key.id == id);
+                if key.is_some_and(|key| {
+                    key.secret.is_none() || backups.kms_keys.reveal(tenant, key, |_| ()).is_ok()
+                }) {
+                    continue;
+                }
+            }
+            for row in rows {
+                progress.add_missing(row_name(&self.destination, row), &error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the live rows that the image does not have.
+    async fn delete_extra(&self, live: Vec<Event>) -> Result<(), BackupError> {
+        let request = self.restore.request;
+        let Comparison {
+            different, mut extra, ..
+        } = self.compare(live).await?;
+        if self.keeps_live_rows() {
+            // Clients have written these rows since the check.
+            return self.mark_unchanged(different).await;
+        }
+        extra.retain(|event| {
+            !request.keeps_extra && (request.is_whole_cluster() || !is_versioned(&event.row))
+        });
+        for event in &mut extra {
+            event.value = None;
+        }
+        self.write_all(extra).await
+    }
+
+    fn keeps_live_rows(&self) -> bool {
+        !self.restore.request.may_replace_rows() && !self.restore.request.is_dry_run
     }
 
     pub(super) async fn run(&self) -> Result<(), BackupError> {
@@ -80,12 +235,7 @@ impl Reconciler<'_> {
             had_objects |= page
                 .iter()
                 .any(|event| event.row.record.record_type == RecordType::Object);
-            let mut extra = self.compare(page).await?;
-            extra.retain(|event| {
-                !self.restore.request.keeps_extra
-                    && (self.restore.request.is_whole_cluster() || !is_versioned(&event.row))
-            });
-            self.write_all(extra).await?;
+            self.delete_extra(page).await?;
         }
         let mut pages = self.wanted_pages();
         while let Some(page) = pages.try_next().await? {
@@ -94,6 +244,7 @@ impl Reconciler<'_> {
                 .filter(|event| !has_chunks(event))
                 .map(size_of_data)
                 .sum();
+            Box::pin(self.check_kms_keys(&page)).await?;
             self.write_all(self.without_unchanged(page).await?).await?;
             self.restore.progress.advance(bytes);
         }
@@ -131,14 +282,14 @@ impl Reconciler<'_> {
             async move {
                 image
                     .run(move |image| {
-                        Ok(events::serve(
-                            &Reader {
-                                store: &image.store,
-                                partition,
-                                now,
-                            },
-                            &request,
-                        )?)
+                        let reader = Reader {
+                            store: &image.store,
+                            partition,
+                            now,
+                        };
+                        let mut page = events::serve(&reader, &request)?;
+                        page.events.retain(|event| !image.is_unknown(&event.row.record));
+                        Ok(page)
                     })
                     .await
             }
@@ -146,16 +297,12 @@ impl Reconciler<'_> {
     }
 
     fn live_pages(&self, record_type: Option<RecordType>) -> Pages<'_> {
-        let backups = self.restore.backups;
-        let selector = Selector {
-            namespace: backups.namespaces.stored_name(&self.destination),
-            prefix: self.source.prefix.clone(),
+        live_pages(
+            self.restore.backups,
+            &self.destination,
+            &self.source.prefix,
             record_type,
-        };
-        pages(backups.log.identity.partitions, move |partition, from| {
-            let request = LogRequest::Scan(selector.clone(), from);
-            async move { Ok(backups.log.request(partition, request).await?) }
-        })
+        )
     }
 
     fn now(&self) -> WallTime {
@@ -170,30 +317,42 @@ impl Reconciler<'_> {
         self.restore.erased.iter().any(|scope| scope.covers(&record))
     }
 
-    /// Marks the live rows that match the image. Returns deletions of the rows that are not in it.
-    async fn compare(&self, live: Vec<Event>) -> Result<Vec<Event>, BackupError> {
+    async fn compare(&self, live: Vec<Event>) -> Result<Comparison, BackupError> {
         let (source, now) = (self.source.namespace.clone(), self.now());
         let comparing = self.restore.image.run(move |image| {
-            let (mut extra, mut unchanged) = (Vec::new(), WriteSet::new());
+            let mut comparison = Comparison::default();
             for mut event in live {
                 event.row.record.namespace = source.clone();
-                let reader = reader_of(image, &event.row.record, now);
-                match events::value_of(&reader, &event.row)?.zip(event.value.take()) {
-                    Some((wanted, live)) if are_equivalent(&wanted, &live) => {
-                        unchanged.put(
-                            UNCHANGED_ROWS_FAMILY,
-                            &RowKey::encode(PartitionId(0), &event.row),
-                            &[],
-                        );
-                    }
-                    Some(_) => {}
-                    None => extra.push(event),
+                if image.is_unknown(&event.row.record) {
+                    continue;
                 }
+                let reader = reader_of(image, &event.row.record, now);
+                let group = match events::value_of(&reader, &event.row)?.zip(event.value.as_ref()) {
+                    Some((wanted, live)) if are_equivalent(&wanted, live) => &mut comparison.equal,
+                    Some(_) => &mut comparison.different,
+                    None => &mut comparison.extra,
+                };
+                group.push(event);
             }
-            image.store.write(&[unchanged], Durability::Deferred)?;
-            Ok(extra)
+            Ok(comparison)
         });
         comparing.await
+    }
+
+    /// Excludes rows from the writes of the restore.
+    async fn mark_unchanged(&self, events: Vec<Event>) -> Result<(), BackupError> {
+        let mut marks = WriteSet::new();
+        for event in events {
+            marks.put(
+                UNCHANGED_ROWS_FAMILY,
+                &RowKey::encode(PartitionId(0), &event.row),
+                &[],
+            );
+        }
+        self.restore
+            .image
+            .run(move |image| Ok(image.store.write(&[marks], Durability::Deferred)?))
+            .await
     }
 
     async fn without_unchanged(&self, wanted: Vec<Event>) -> Result<Vec<Event>, BackupError> {
@@ -210,9 +369,6 @@ impl Reconciler<'_> {
             .image
             .run(move |image| Ok(wanted.into_iter().partition(|event| is_changed(image, event))));
         let (changed, unchanged): (Vec<_>, Vec<_>) = splitting.await?;
-        unchanged
-            .iter()
-            .for_each(|_| self.restore.progress.count("unchanged", || None));
         self.restore.progress.advance(
             unchanged
                 .iter()
@@ -239,24 +395,40 @@ impl Reconciler<'_> {
     }
 
     async fn write_and_count(&self, event: &Event) -> Result<(), BackupError> {
-        let request = self.restore.request;
-        let mut outcome = if event.value.is_some() {
+        if self.is_erased(&event.row) {
+            self.count("skipped_erased", &event.row.record);
+            return Ok(());
+        }
+        let outcome = if event.value.is_some() {
             "written"
         } else {
             "deleted"
         };
-        if self.is_erased(&event.row) {
-            outcome = "skipped_erased";
-        } else if !request.is_dry_run {
-            match retry(|| self.write(event)).await {
-                Err(error) if error.is_corruption() && request.skips_corrupt => {
-                    tracing::warn!(bucket = %self.destination, key = %event.row.record.key, %error, "skipped an object in a restore");
-                    outcome = "skipped_corrupt";
-                }
-                written => written?,
+        self.count_result(outcome, &event.row, retry(|| self.write(event)).await)
+    }
+
+    /// Counts a write. An error that affects only this row does not stop the restore.
+    fn count_result(
+        &self,
+        outcome: &str,
+        row: &RowId,
+        result: Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
+        match result {
+            Ok(()) => self.count(outcome, &row.record),
+            Err(error)
+                if error.is_corruption()
+                    || matches!(
+                        error,
+                        BackupError::Rejected(_) | BackupError::Cluster(RegionError::QuotaExceeded(_))
+                    ) =>
+            {
+                self.restore
+                    .progress
+                    .add_missing(row_name(&self.destination, row), &error);
             }
+            Err(error) => return Err(error),
         }
-        self.count(outcome, &event.row.record);
         Ok(())
     }
 
@@ -311,6 +483,9 @@ impl Reconciler<'_> {
     }
 
     async fn commit(&self, mut writes: Vec<WriteRequest>) -> Result<(), BackupError> {
+        if self.restore.request.is_dry_run {
+            return Ok(());
+        }
         for write in &mut writes {
             write.notifications = self.notifications(write).unwrap_or_default();
         }
@@ -344,21 +519,8 @@ impl Reconciler<'_> {
         .await
     }
 
-    async fn chunks_of(&self, key: &Key, object: &ObjectView) -> Result<Vec<ChunkId>, BackupError> {
-        let chunks = &self.restore.chunks;
-        chunks
-            .chunks_of(&object.version)
-            .await?
-            .ok_or_else(|| BackupError::NoData {
-                object: format!("{}/{key}", self.source.namespace.plain_name()),
-                reason: chunks
-                    .unreadable
-                    .clone()
-                    .unwrap_or_else(|| "no node had the data when it was archived".to_owned()),
-            })
-    }
-
-    /// Uploads the data of an object version, and commits the operation that refers to it.
+    /// Uploads the data of an object version, reads it back, and commits the operation that refers to
+    /// it. A dry run only reads the data from the backup.
     async fn write_object(
         &self,
         key: &Key,
@@ -375,7 +537,8 @@ impl Reconciler<'_> {
         if let ObjectBytes::Inline(_) = version.bytes {
             return self.commit_one(key, operation(Arc::new(version))).await;
         }
-        let body = stream::iter(self.chunks_of(key, object).await?)
+        let ids = chunks.chunks_of(&object.version).await?;
+        let mut body = stream::iter(ids.ok_or_else(|| chunks.no_data())?)
             .map(|id| chunks.read(id))
             .buffered(READ_AHEAD_CHUNKS)
             .boxed();
@@ -383,6 +546,12 @@ impl Reconciler<'_> {
             progress.advance(bytes.len() as u64);
             progress.add_bytes(bytes.len() as u64);
         };
+        if self.restore.request.is_dry_run {
+            while let Some(bytes) = body.try_next().await? {
+                on_data(&bytes);
+            }
+            return Ok(());
+        }
         let (bucket, admission) = (&self.destination, backups.admitter.admit_unlimited()?);
         let kind = UploadKind::Restore {
             keeps_versions: object.id.as_str() != NULL_VERSION,
@@ -405,6 +574,8 @@ impl Reconciler<'_> {
                 }
             })?;
         version.bytes = stored.bytes.clone();
+        // The upload may have been deduplicated against a corrupt chunk, which a retry replaces.
+        backups.objects.read_back(bucket, key, &version).await?;
         self.commit_one(key, operation(Arc::new(version))).await
     }
 
@@ -415,6 +586,9 @@ impl Reconciler<'_> {
             RecordId::new(self.source.namespace.clone(), RecordType::Object, key.clone()),
             self.now(),
         );
+        if self.restore.image.is_unknown(&record) {
+            return Ok(());
+        }
         let (request, counted) = (self.restore.request, record.clone());
         let wanted = self
             .restore
@@ -439,36 +613,75 @@ impl Reconciler<'_> {
                 version,
                 keeps_versions: true,
             };
+            let is_deleted = live.version.is_delete_marker;
             match &wanted {
-                None if live.version.is_delete_marker || request.keeps_extra => return Ok(()),
-                Some(wanted)
-                    if are_equivalent(&Value::Object(wanted.clone()), &Value::Object(live.clone())) =>
-                {
-                    return Ok(());
+                None if is_deleted || request.keeps_extra || self.keeps_live_rows() => return Ok(()),
+                None => {
+                    self.commit_one(key, put(Arc::new(ObjectVersion::delete_marker())))
+                        .await?
                 }
-                _ if request.is_dry_run => {}
-                Some(_) if live.version.is_delete_marker => {
+                Some(wanted) if self.stays_current(key, &live, wanted).await? => return Ok(()),
+                Some(_) if request.is_dry_run => {}
+                Some(_) if is_deleted => {
                     self.commit_one(key, Operation::RemoveObjectVersion { id: live.id })
                         .await?;
                     self.count("undeleted", &counted);
                     continue;
                 }
-                Some(wanted) => match Box::pin(self.write_object(key, wanted, put)).await {
-                    Err(error) if error.is_corruption() && request.skips_corrupt => {
-                        self.count("skipped_corrupt", &counted);
-                        return Ok(());
-                    }
-                    written => written?,
-                },
-                None => {
-                    self.commit_one(key, put(Arc::new(ObjectVersion::delete_marker())))
-                        .await?;
+                Some(wanted) => {
+                    let written = Box::pin(self.write_object(key, wanted, put)).await;
+                    return self.count_result("written", &counted.sub_row(wanted.id.clone()), written);
                 }
             }
             self.count(if wanted.is_some() { "written" } else { "deleted" }, &counted);
             return Ok(());
         }
     }
+
+    /// Returns whether the `live` current version is the `wanted` version, a readable copy of it, or
+    /// a newer version that the restore may not supersede.
+    async fn stays_current(
+        &self,
+        key: &Key,
+        live: &ObjectView,
+        wanted: &ObjectView,
+    ) -> Result<bool, BackupError> {
+        if !are_equivalent(&Value::Object(wanted.clone()), &Value::Object(live.clone())) {
+            return Ok(self.keeps_live_rows() && !live.version.is_delete_marker);
+        }
+        Ok(live.id == wanted.id || self.repair(key, live).await?.is_some())
+    }
+}
+
+/// Reads the visible rows of a live namespace.
+pub(super) fn live_pages<'a>(
+    backups: &'a Backups,
+    namespace: &Namespace,
+    prefix: &str,
+    record_type: Option<RecordType>,
+) -> Pages<'a> {
+    let selector = Selector {
+        namespace: backups.namespaces.stored_name(namespace),
+        prefix: prefix.to_owned(),
+        record_type,
+    };
+    pages(backups.log.identity.partitions, move |partition, from| {
+        let request = LogRequest::Scan(selector.clone(), from);
+        async move { Ok(backups.log.request(partition, request).await?) }
+    })
+}
+
+/// Names a record or an object version in a report.
+pub(super) fn row_name(namespace: &Namespace, row: &RowId) -> String {
+    let name = format!("{} {namespace}/{}", row.record.record_type.name(), row.record.key);
+    match row.sub_key.as_ref().filter(|_| is_versioned(row)) {
+        Some(id) => format!("{name} (version {})", id.as_str()),
+        None => name,
+    }
+}
+
+fn is_delete_marker(event: &Event) -> bool {
+    matches!(&event.value, Some(Value::Object(object)) if object.version.is_delete_marker)
 }
 
 /// Calls `read` with each partition and scan position in turn.

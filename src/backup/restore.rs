@@ -1,14 +1,13 @@
 //! Restores a namespace into a live cluster, or a whole backup into a new cluster.
 //!
 //! Both kinds apply the data as new writes, so the destination can have any regions, nodes and
-//! partition count. Nothing is written before all rows have been read and verified, and all object
-//! data is known to be in the backup.
+//! partition count. Nothing is written before all rows have been read and verified. A restore
+//! continues after data that it cannot restore, and then fails with a list of that data.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::TryStreamExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -16,33 +15,31 @@ use crate::backup::chunks::ChunkReader;
 use crate::backup::error::BackupError;
 use crate::backup::image::{Contents, END, Image};
 use crate::backup::jobs::{Job, Progress};
+use crate::backup::lost_objects::ObjectRepair;
 use crate::backup::manifest::Manifest;
-use crate::backup::placement;
+use crate::backup::placement::{self, PlacementPlan};
 use crate::backup::reconcile::Reconciler;
 use crate::backup::restore_point::{Cut, find_restore_point};
 use crate::backup::service::Backups;
+use crate::backup::settings::{SettingsPlan, differences};
 use crate::backup::target::Target;
+use crate::catalog::iam_values;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::restore::RestoreState;
-use crate::catalog::{iam_values, kms_keys, system_records};
 use crate::model::access::Principal;
-use crate::model::binding::Assignment;
-use crate::model::bucket::{
-    ACL, Bucket, BucketChange, LIFECYCLE, NOTIFICATION, OBJECT_LOCK, POLICY, Versioning,
-};
-use crate::model::change::ConflictPolicy;
+use crate::model::bucket::LIFECYCLE;
 use crate::model::erasure::{ErasureId, Part, Scope};
 use crate::model::errors::RegionError;
-use crate::model::feed::{Event, Selector, Value};
+use crate::model::feature_level::FeatureLevel;
+use crate::model::feed::{Event, Selector};
 use crate::model::hlc::{Hlc, WallTime};
-use crate::model::ids::{HandlerName, Namespace, Tenant};
-use crate::model::merge::MergeHandler;
+use crate::model::ids::Namespace;
 use crate::model::namespace::NamespaceChange;
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::ports::store::Store;
-use crate::wire::{access_key, erasure, merge_handler, namespace};
+use crate::wire::erasure;
 
 /// Time for which a request is repeated before the whole job is retried.
 pub(super) const RETRY_TIME: Duration = Duration::from_secs(30);
@@ -66,6 +63,11 @@ pub(crate) enum RestoreScope {
         prefix: String,
         destination: Namespace,
     },
+    /// The unreadable data of live objects, in one bucket or in all. Requires feature level 3.
+    LostObjects {
+        bucket: Option<Namespace>,
+        prefix: String,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,8 +77,10 @@ pub(crate) struct RestoreRequest {
     pub(crate) is_dry_run: bool,
     /// Keeps the rows that the backup does not have.
     pub(crate) keeps_extra: bool,
-    /// Skips objects whose data is missing or corrupt in the backup, instead of failing.
-    pub(crate) skips_corrupt: bool,
+    /// Accepts a loss of data: a live restore may replace any row, and a new cluster opens even if
+    /// data is missing.
+    #[serde(rename = "skips_corrupt")]
+    pub(crate) is_forced: bool,
     /// Whether the destination had no settings when the restore was requested.
     pub(crate) restores_settings: bool,
 }
@@ -84,11 +88,22 @@ pub(crate) struct RestoreRequest {
 impl RestoreRequest {
     /// Checks that the destination can accept this restore.
     pub(super) async fn check_destination(&self, backups: &Backups) -> Result<(), RegionError> {
-        let earlier_restore = backups.namespaces.restore.check_complete();
-        if let RestoreScope::Namespace { destination, .. } = &self.scope {
-            return earlier_restore.and_then(|()| placement::check_destination(backups, destination));
+        if matches!(self.scope, RestoreScope::LostObjects { .. })
+            && backups.log.peers.levels.active() < FeatureLevel::V3
+        {
+            return Err(RegionError::Conflict(
+                "--lost requires feature level 3: run `atoll upgrade finalize`, or restore each bucket \
+                 without --lost, which also repairs its objects"
+                    .to_owned(),
+            ));
         }
-        if self.is_dry_run || earlier_restore.is_err() {
+        if !self.is_whole_cluster() {
+            backups.check_restored()?;
+            return self
+                .destination()
+                .map_or(Ok(()), |name| placement::check_destination(backups, name));
+        }
+        if self.is_dry_run || backups.namespaces.restore.check_complete().is_err() {
             return Ok(());
         }
         match namespaces_with_data(backups).await?.first() {
@@ -108,11 +123,48 @@ impl RestoreRequest {
             }
     }
 
-    pub(super) fn conflicts_with(&self, other: &Self) -> bool {
-        let destinations = [self, other].map(|request| match &request.scope {
+    /// Returns the only namespace that the restore changes, if there is only one.
+    fn destination(&self) -> Option<&Namespace> {
+        match &self.scope {
             RestoreScope::Namespace { destination, .. } => Some(destination),
+            RestoreScope::LostObjects { bucket, .. } => bucket.as_ref(),
             RestoreScope::Cluster { .. } => None,
-        });
+        }
+    }
+
+    /// Returns whether the operator has requested that live rows be deleted or overwritten. Only a
+    /// rollback of a namespace to an explicit time implies that.
+    pub(super) fn may_replace_rows(&self) -> bool {
+        match &self.scope {
+            RestoreScope::Namespace {
+                source, destination, ..
+            } => self.is_forced || (source == destination && matches!(self.point, RestorePoint::At(_))),
+            RestoreScope::Cluster { .. } => true,
+            RestoreScope::LostObjects { .. } => false,
+        }
+    }
+
+    /// Returns `summary`, or fails if any data is missing.
+    fn conclude(&self, progress: &Progress, summary: String) -> Result<String, BackupError> {
+        let Some(first) = progress.missing(1).pop() else {
+            return Ok(summary);
+        };
+        let state = if self.is_dry_run {
+            "nothing was changed, and a restore would be incomplete"
+        } else if self.is_whole_cluster() && !self.is_forced {
+            "the restore is incomplete, so data requests still fail: fix the cause and repeat the \
+             command, or add --force to serve everything else"
+        } else {
+            "the restore is incomplete, but everything else was restored"
+        };
+        let count = progress.total("missing");
+        Err(BackupError::Rejected(format!(
+            "{state}; {count} missing, starting with {first}"
+        )))
+    }
+
+    pub(super) fn conflicts_with(&self, other: &Self) -> bool {
+        let destinations = [self.destination(), other.destination()];
         let are_disjoint = matches!(destinations, [Some(one), Some(another)] if one != another);
         !self.is_dry_run && !other.is_dry_run && !are_disjoint
     }
@@ -122,7 +174,7 @@ impl RestoreRequest {
     }
 }
 
-async fn namespaces_with_data(backups: &Backups) -> Result<Vec<Namespace>, RegionError> {
+pub(super) async fn namespaces_with_data(backups: &Backups) -> Result<Vec<Namespace>, RegionError> {
     let action = Action::Read(Query::Namespaces(None));
     let QueryResult::Namespaces(usage) =
         execute(backups, Principal::Store, &Namespace::system(), action).await?
@@ -154,19 +206,6 @@ async fn execute(
             .execute(request, &backups.admitter.admit_unlimited()?),
     )
     .await
-}
-
-/// Returns the change that lets a live bucket hold the versions and locks of the `wanted` bucket.
-fn protection_change(live: &Bucket, wanted: &Bucket) -> Option<BucketChange> {
-    let lock = wanted
-        .documents
-        .get(OBJECT_LOCK)
-        .filter(|_| !live.has_object_lock());
-    let needs_versioning = live.versioning == Versioning::Off && wanted.versioning != Versioning::Off;
-    (needs_versioning || lock.is_some()).then(|| BucketChange::Change {
-        versioning: Some(wanted.versioning),
-        documents: BTreeMap::from_iter(lock.map(|text| (OBJECT_LOCK.to_owned(), Some(text.clone())))),
-    })
 }
 
 /// Repeats an idempotent operation while the cluster is temporarily unable to execute it.
@@ -204,6 +243,17 @@ impl<'a> Restore<'a> {
         target: &Target,
         progress: &'a Progress,
     ) -> Result<String, BackupError> {
+        if let RestoreScope::LostObjects { bucket, prefix } = &request.scope {
+            let chunks = &ChunkReader::load(target, &Manifest::load(target).await?).await?;
+            let repair = ObjectRepair {
+                backups,
+                chunks,
+                progress,
+                is_dry_run: request.is_dry_run,
+            };
+            let summary = Box::pin(repair.run(bucket.as_ref(), prefix)).await?;
+            return request.conclude(progress, summary.to_owned());
+        }
         let (manifest, cut) = find_restore_point(backups, job, request.point, target, progress).await?;
         let restore = Box::pin(Self::prepare(
             backups,
@@ -216,16 +266,45 @@ impl<'a> Restore<'a> {
         let state = &backups.namespaces.restore;
         // Clients may have written since an earlier attempt opened the cluster.
         if state.id() == job.id.0 && state.check_complete().is_ok() {
-            restore.move_homes().await;
+            restore.move_homes(&restore.reconcilers().await?).await;
+            if request.is_forced {
+                return Err(BackupError::Rejected(
+                    "the restore has finished, but its report was lost: list any missing data with \
+                     `atoll backup restore --all --dry-run`"
+                        .to_owned(),
+                ));
+            }
             return Ok("restored the cluster".to_owned());
         }
-        let reconcilers = restore.reconcilers().await?;
-        let keys = restore.access_keys().await?;
-        let bindings = placement::missing_bindings(&restore)?;
-        progress.start("checking the backup", reconcilers.len() as u64);
+        let is_own = backups.config(job.backup)?.region.is_some() && backups.has_written(&manifest);
+        if request.is_whole_cluster() && is_own && restore.image.namespaces.lock().is_empty() {
+            return Err(BackupError::Rejected(format!(
+                "backup {} was written by this cluster and has no data, so nothing was changed: use the \
+                 backup of the lost cluster",
+                job.backup
+            )));
+        }
+        Box::pin(restore.check_and_apply(job)).await?;
+        let point = cut.description;
+        let summary = match request.is_dry_run {
+            true => format!("nothing was changed; compared with the state at {point}"),
+            false => format!("restored the state at {point}"),
+        };
+        request.conclude(progress, summary)
+    }
+
+    async fn check_and_apply(&self, job: &Job) -> Result<(), BackupError> {
+        let reconcilers = self.reconcilers().await?;
+        let keys = self.access_keys().await?;
+        let placements = PlacementPlan::new(self).await?;
+        if self.request.is_whole_cluster() {
+            self.report_omitted_records().await?;
+        }
+        self.progress
+            .start("checking the live data", reconcilers.len() as u64);
         let mut total = 0;
         for reconciler in &reconcilers {
-            total += reconciler.check().await?;
+            total += Box::pin(reconciler.check()).await?;
         }
         let mut claimed = Vec::new();
         for reconciler in reconcilers {
@@ -233,27 +312,15 @@ impl<'a> Restore<'a> {
                 claimed.push(reconciler);
             }
         }
-        progress.start(
-            if request.is_dry_run {
-                "comparing"
-            } else {
-                "restoring"
-            },
-            total,
-        );
-        Box::pin(restore.apply(job, &claimed, keys, bindings))
-            .await
-            .map_err(|error| match error.is_transient() || request.is_dry_run {
-                true => error,
-                false => BackupError::Rejected(format!(
-                    "the restore is incomplete, and repeating the command continues it: {error}"
-                )),
-            })?;
-        let point = cut.description;
-        Ok(match request.is_dry_run {
-            true => format!("nothing was changed; compared with the state at {point}"),
-            false => format!("restored the state at {point}"),
-        })
+        let is_dry_run = self.request.is_dry_run;
+        self.progress
+            .start(if is_dry_run { "comparing" } else { "restoring" }, total);
+        match Box::pin(self.apply(job, &claimed, keys, &placements)).await {
+            Err(error) if !error.is_transient() && !is_dry_run => Err(BackupError::Rejected(format!(
+                "the restore is incomplete, and repeating the command continues it: {error}"
+            ))),
+            applied => applied,
+        }
     }
 
     async fn prepare(
@@ -293,6 +360,7 @@ impl<'a> Restore<'a> {
         }
         let contents = match &request.scope {
             RestoreScope::Cluster { .. } => Contents::Everything,
+            RestoreScope::LostObjects { .. } => Contents::Nothing,
             RestoreScope::Namespace { source, prefix, .. } => {
                 Contents::Namespace(source.clone(), prefix.clone())
             }
@@ -358,62 +426,12 @@ impl<'a> Restore<'a> {
             .collect())
     }
 
-    /// Returns the access keys to restore, after checking that this cluster can verify them.
-    async fn access_keys(&self) -> Result<Vec<Event>, BackupError> {
-        if self.request.scope
-            != (RestoreScope::Cluster {
-                skip_access_keys: false,
-            })
-        {
-            return Ok(Vec::new());
-        }
-        let (mut keys, mut pages) = (Vec::new(), self.system_reconciler().wanted_pages());
-        while let Some(page) = pages.try_next().await? {
-            keys.extend(
-                page.into_iter()
-                    .filter(|event| access_key::is_key(&event.row.record)),
-            );
-        }
-        for key in &keys {
-            let (Some(id), Some(Value::Register(versions))) =
-                (access_key::id_of(&key.row.record), &key.value)
-            else {
-                continue;
-            };
-            let auth_key = self.backups.access.rules.auth_key.as_ref();
-            if !auth_key.is_some_and(|auth_key| {
-                versions
-                    .iter()
-                    .any(|(_, content)| auth_key.verify(id, &content.payload).is_ok())
-            }) {
-                return Err(BackupError::Rejected(format!(
-                    "access key {id} in the backup was signed with another auth.key, so nothing was changed: \
-                     install the original cluster's auth.key on all nodes, or pass --skip-access-keys"
-                )));
-            }
-        }
-        Ok(keys)
-    }
-
-    fn system_reconciler(&self) -> Reconciler<'_> {
-        let source = Selector {
-            namespace: Namespace::iam(),
-            prefix: String::new(),
-            record_type: None,
-        };
-        Reconciler {
-            restore: self,
-            source,
-            destination: Namespace::iam(),
-        }
-    }
-
     async fn apply(
         &self,
         job: &Job,
         reconcilers: &[Reconciler<'_>],
         keys: Vec<Event>,
-        bindings: Vec<(Namespace, Assignment)>,
+        placements: &PlacementPlan,
     ) -> Result<(), BackupError> {
         let (iam, closes_cluster) = (
             &self.backups.jobs.iam,
@@ -428,194 +446,87 @@ impl<'a> Restore<'a> {
         }
         self.restore_kms_keys(reconcilers).await?;
         for reconciler in reconcilers {
-            let [mut before, after] = self.settings_changes(reconciler, job);
+            let plan = self.settings_plan(reconciler, job);
+            let [mut before, after] = plan.changes();
             self.provide_handler(reconciler, &mut before).await?;
             self.configure(&reconciler.destination, before).await?;
             if !reconciler.destination.is_whole_tenant() {
                 reconciler.run().await?;
             }
             self.configure(&reconciler.destination, after).await?;
+            self.report_settings(&plan);
         }
-        if closes_cluster {
-            for (name, assignment) in bindings {
-                placement::assign(self.backups, &name, assignment).await?;
-            }
-            for key in keys {
-                self.system_reconciler().write(&key).await?;
-            }
-            self.progress
-                .start("waiting for the other regions to receive the data", 0);
-            self.wait_for_replication().await?;
-            iam.write_all(vec![RestoreState::write(job.id.0, false)]).await?;
-            self.move_homes().await;
-            self.wait_for_replication().await?;
-        }
-        Ok(())
-    }
-
-    /// Restores the missing KMS keys of the restored tenants. Keys are never copied to another
-    /// tenant, because their owner could not destroy the copies.
-    async fn restore_kms_keys(&self, reconcilers: &[Reconciler<'_>]) -> Result<(), BackupError> {
-        let tenants = reconcilers.iter();
-        let tenants = tenants.map(|one| (one.source.namespace.tenant(), one.destination.tenant()));
-        let mut tenants: BTreeSet<_> = tenants.collect();
-        if self.request.is_whole_cluster() {
-            // A tenant may have keys but only placed buckets, which are in another backup.
-            let all = self
-                .image
-                .run(|image| Ok(kms_keys::tenants(&image.store)?))
-                .await?;
-            tenants.extend(all.into_iter().map(|tenant| (tenant, tenant)));
-        }
-        let live = &self.backups.kms_keys;
-        for (from, to) in tenants {
-            let prefix = self.settings.kms_prefix(from);
-            let keys = self
-                .image
-                .run(move |image| Ok(kms_keys::list(&image.store, &prefix)?))
-                .await?;
-            let mut usable = keys.iter().filter(|key| key.secret.is_some());
-            if let Some(key) = usable.find(|key| from != to || live.reveal(from, key, |_| ()).is_err()) {
-                let warning = format!(
-                    "objects that use KMS key {} can be read only in their original tenant and with the original auth.key",
-                    key.name
-                );
-                self.progress.count("warning", || Some(warning));
-            }
-            if from == to && !keys.is_empty() && !self.request.is_dry_run {
-                live.import(to, keys, &self.backups.admitter.admit_unlimited()?)
-                    .await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Restores the merge handlers of all tenants.
-    async fn restore_handlers(&self) -> Result<(), BackupError> {
-        let listing = self
-            .image
-            .run(|image| Ok(system_records::record_ids(&image.store, &Namespace::system())?));
-        for record in listing.await? {
-            if let Some(name) = merge_handler::name_of(&record) {
-                let tenant = namespace::namespace_of(&record).and_then(|owner| owner.tenant());
-                self.copy_handler(name, tenant, tenant).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Restores the merge handler that `change` needs. Keeps a live handler with the same name,
-    /// because other namespaces may use it.
-    async fn provide_handler(
-        &self,
-        reconciler: &Reconciler<'_>,
-        change: &mut NamespaceChange,
-    ) -> Result<(), BackupError> {
-        let Some(&MergeHandler::Module(name)) = change.merge_handler.as_deref() else {
+        if !closes_cluster {
+            self.move_homes(reconcilers).await;
             return Ok(());
-        };
-        let (source, destination) = (&reconciler.source.namespace, &reconciler.destination);
-        let live = self.backups.merge_handlers.list(destination.tenant()).await?;
-        if live.iter().all(|stored| stored.name != name)
-            && !self
-                .copy_handler(name, source.tenant(), destination.tenant())
-                .await?
-        {
-            (change.conflict_policy, change.merge_handler) = (Some(ConflictPolicy::Siblings), None);
-            let warning = format!("handler {name} is missing, so {destination} has the siblings policy");
-            self.progress.count("warning", || Some(warning));
+        }
+        Box::pin(placements.apply(self)).await?;
+        for key in keys {
+            self.system_reconciler().write(&key).await?;
+        }
+        self.progress
+            .start("waiting for the other regions to receive the data", 0);
+        self.wait_for_replication().await?;
+        // An open cluster would report the missing data as nonexistent.
+        if self.progress.total("missing") == 0 || self.request.is_forced {
+            iam.write_all(vec![RestoreState::write(job.id.0, false)]).await?;
+            self.move_homes(reconcilers).await;
+            self.wait_for_replication().await?;
         }
         Ok(())
     }
 
-    /// Copies a merge handler from the backup. Returns `false` if the backup does not contain it.
-    async fn copy_handler(
-        &self,
-        name: HandlerName,
-        from: Option<Tenant>,
-        to: Option<Tenant>,
-    ) -> Result<bool, BackupError> {
-        let record = merge_handler::record_of(&self.settings.handler_prefix(from), name);
-        let reading = self
-            .image
-            .run(move |image| Ok(system_records::newest_payload(&image.store, &record)?));
-        let Some(module) = reading.await? else {
-            return Ok(false);
-        };
-        if !self.request.is_dry_run {
-            let (handlers, admission) = (
-                &self.backups.merge_handlers,
-                self.backups.admitter.admit_unlimited()?,
-            );
-            handlers.write(to, name, Some(module), &admission).await?;
+    fn settings_plan<'r>(&self, reconciler: &'r Reconciler<'_>, job: &Job) -> SettingsPlan<'r> {
+        let source = reconciler.source.namespace.without_generation();
+        SettingsPlan {
+            destination: &reconciler.destination,
+            wanted: self.settings.get(&source),
+            live: self.backups.namespaces.get(&reconciler.destination),
+            replaces_settings: self.request.restores_settings && self.settings.is_configured(&source),
+            region: self.backups.log.identity.region,
+            bucket_id: job.id.0,
+            global_bucket_names: self.backups.global_bucket_names,
+            source,
         }
-        Ok(true)
     }
 
-    /// Returns the settings to change before and after the data of a namespace is written. Quotas and
-    /// lifecycle rules come last, because they could reject or remove part of the data.
-    fn settings_changes(
-        &self,
-        Reconciler {
-            source, destination, ..
-        }: &Reconciler<'_>,
-        job: &Job,
-    ) -> [NamespaceChange; 2] {
-        let source = source.namespace.without_generation();
-        let wanted = self.settings.get(&source);
-        let live = self.backups.namespaces.get(destination);
-        let [mut before, mut after] = <[NamespaceChange; 2]>::default();
-        let home = wanted
-            .home_region
-            .filter(|_| live.home_region.is_none())
-            .map(|_| Some(self.backups.log.identity.region));
-        if self.request.restores_settings && self.settings.is_configured(&source) {
-            if !destination.is_whole_tenant() {
-                if (wanted.conflict_policy, &wanted.merge_handler)
-                    != (live.conflict_policy, &live.merge_handler)
-                {
-                    before.conflict_policy = Some(wanted.conflict_policy);
-                    before.merge_handler = wanted.merge_handler;
-                }
-                (before.home_region, before.writes_at_home) = (home, Some(wanted.writes_at_home));
-                after.default_consistency = Some(wanted.default_consistency);
+    /// Warns about the settings that differ from the backup, or that can remove restored data.
+    fn report_settings(&self, plan: &SettingsPlan<'_>) {
+        let destination = plan.destination;
+        let warn = |name: &Namespace, omitted: Vec<String>| {
+            if !omitted.is_empty() {
+                let omitted = omitted.join(", ");
+                self.progress.warn(&format!(
+                    "settings of {name} differ from the backup and are not restored: {omitted}"
+                ));
             }
-            (after.quota_records, after.quota_bytes) =
-                (wanted.quota.records.map(Some), wanted.quota.bytes.map(Some));
-            after.limit = wanted.limit.map(Some);
-        }
-        let Some(mut wanted) = wanted.bucket.map(Arc::unwrap_or_clone) else {
-            return [before, after];
         };
-        // These documents name the original bucket, or would expose or expire a copy.
-        if source != *destination {
-            for name in [POLICY, ACL, LIFECYCLE, NOTIFICATION] {
-                wanted.documents.remove(name);
-            }
+        warn(destination, plan.omitted());
+        if self.request.is_whole_cluster() {
+            return;
         }
-        if let Some(rules) = wanted.documents.remove(LIFECYCLE)
-            && (self.request.restores_settings
-                || live.bucket.as_ref().is_none_or(|bucket| bucket.id == job.id.0))
+        let is_in_place = plan.source == *destination;
+        if is_in_place
+            && self.backups.scope.placement.is_none()
+            && let Some(tenant) = destination.whole_tenant()
         {
-            let documents = [(LIFECYCLE.to_owned(), Some(rules))].into();
-            after.bucket = Some(Box::new(BucketChange::Change {
-                versioning: None,
-                documents,
-            }));
-        }
-        before.bucket = match live.bucket {
-            None => {
-                (before.home_region, before.claims_global_name) = (home, self.backups.global_bucket_names);
-                Some(BucketChange::Create(Bucket {
-                    id: job.id.0,
-                    changes: 0,
-                    ..wanted
-                }))
+            let live = &self.backups.namespaces;
+            let mut omitted = differences(&self.settings.get(&tenant), &live.get(&tenant));
+            if self.settings.bindings.allowed(destination) != live.bindings.allowed(destination) {
+                omitted.push("placements".to_owned());
             }
-            Some(live) => protection_change(&live, &wanted),
+            warn(&tenant, omitted);
         }
-        .map(Box::new);
-        [before, after]
+        let bucket = plan
+            .live
+            .bucket
+            .as_ref()
+            .or(plan.wanted.bucket.as_ref().filter(|_| is_in_place));
+        if bucket.is_some_and(|bucket| bucket.documents.contains_key(LIFECYCLE)) {
+            self.progress.warn(&format!(
+                "the lifecycle rules of {destination} can expire restored versions, which keep their age"
+            ));
+        }
     }
 
     async fn configure(&self, namespace: &Namespace, change: NamespaceChange) -> Result<(), RegionError> {
@@ -632,20 +543,31 @@ impl<'a> Restore<'a> {
         .map(drop)
     }
 
-    /// Moves each home to the region of the same name, if the new cluster has one.
-    async fn move_homes(&self) {
+    /// Moves each restored home to the region of the same name, if this cluster has one.
+    async fn move_homes(&self, reconcilers: &[Reconciler<'_>]) {
+        if !self.request.restores_settings {
+            return;
+        }
         let log = &self.backups.log;
-        for namespace in self.settings.configured() {
-            let home = self.settings.get(&namespace).home_region;
+        for reconciler in reconcilers {
+            let namespace = &reconciler.destination;
+            let home = self.settings.get(&reconciler.source.namespace).home_region;
             let home = home.filter(|home| *home != log.identity.region && log.peers.list().is_voter(home));
+            if let Some(home) =
+                home.filter(|home| !self.backups.placement_admin.membership.is_reachable(home))
+            {
+                self.progress.warn(&format!(
+                    "the home of {namespace} was not moved to {home}, which is unreachable"
+                ));
+                continue;
+            }
             let change = NamespaceChange {
                 home_region: home.map(Some),
                 ..NamespaceChange::default()
             };
-            if let Err(error) = self.configure(&namespace, change).await {
-                self.progress.count("warning", || {
-                    Some(format!("the home region of {namespace} was not moved: {error}"))
-                });
+            if let Err(error) = self.configure(namespace, change).await {
+                self.progress
+                    .warn(&format!("the home region of {namespace} was not moved: {error}"));
             }
         }
     }

@@ -47,7 +47,7 @@ pub(super) async fn find_restore_point(
         RestorePoint::EndOfLog => true,
     };
     let config = backups.config(job.backup)?;
-    if !is_archived && config.region.is_some() && backups.namespaces.restore.check_complete().is_ok() {
+    if !is_archived && config.region.is_some() && backups.check_restored().is_ok() {
         progress.start("archiving recent changes", 0);
         let archiving = Box::pin(backups.submit(job.backup, JobKind::Create { snapshot: false })).await?;
         let deadline = Instant::now() + ARCHIVE_TIMEOUT;

@@ -22,8 +22,10 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::scope::EngineScope;
 use crate::config::BackupConfig;
 use crate::coordinator::admitter::Admitter;
+use crate::coordinator::iam::IamRecords;
 use crate::coordinator::kms_keys::KmsKeys;
 use crate::coordinator::merge_handlers::MergeHandlers;
+use crate::coordinator::placement_admin::PlacementAdmin;
 use crate::coordinator::placements::PlacementRouter;
 use crate::coordinator::region_log::RegionLog;
 use crate::health::conditions::Conditions;
@@ -42,6 +44,8 @@ use crate::telemetry::counts::NodeCounters;
 
 /// Interval between checks for jobs and for leadership.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between updates of the health conditions of restores.
+const GUARD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The configured backups.
 pub(crate) struct Backups {
@@ -51,6 +55,8 @@ pub(crate) struct Backups {
     pub(crate) placements: Arc<PlacementRouter>,
     /// The global engine's database. `None` in the global engine itself.
     pub(crate) global_database: Option<Database>,
+    pub(crate) global_iam: Arc<IamRecords>,
+    pub(crate) placement_admin: Arc<PlacementAdmin>,
     /// Directory for staged batches and restore images.
     pub(crate) scratch: PathBuf,
     pub(crate) disk_reserve_bytes: u64,
@@ -79,6 +85,15 @@ impl Backups {
         let is_own = |config: &BackupConfig| config.placement == self.scope.name();
         if self.configs.iter().any(is_own) {
             supervisor.spawn_periodic(Spec::new("jobs"), schedule, Arc::clone(self), Self::run_next_job);
+        }
+        if !self.configs.is_empty() || self.check_restored().is_err() {
+            let schedule = Schedule::every(GUARD_INTERVAL);
+            supervisor.spawn_periodic(
+                Spec::new("restore-guard"),
+                schedule,
+                Arc::clone(self),
+                Self::guard,
+            );
         }
         for config in self.configs.iter().filter(|config| config.region.is_some()) {
             // The global engine reports every backup, so that a backup without an engine is stale.
@@ -177,6 +192,7 @@ impl Backups {
             request.restores_settings = match &request.scope {
                 RestoreScope::Namespace { destination, .. } => !self.namespaces.is_configured(destination),
                 RestoreScope::Cluster { .. } => true,
+                RestoreScope::LostObjects { .. } => false,
             };
         }
         self.jobs.submit(name, region, kind).await
@@ -260,6 +276,14 @@ impl Backups {
 
     pub(super) fn is_leader(&self) -> bool {
         self.log.groups.leads(SYSTEM_PARTITION) && self.log.peers.local_state() == Some(MemberState::Active)
+    }
+
+    async fn guard(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        self.report_restore_conditions();
+        if self.is_leader() {
+            self.protect_placement().await.map_err(external)?;
+        }
+        Ok(())
     }
 
     /// Runs the oldest restore or verification of this region.

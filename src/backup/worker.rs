@@ -64,7 +64,7 @@ enum Step {
 impl Worker for ArchiveWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let backups = Arc::clone(&self.backups);
-        if !backups.is_leader() || backups.namespaces.restore.check_complete().is_err() {
+        if !backups.is_leader() || backups.check_restored().is_err() {
             self.archiver = None;
             self.archive_at = Instant::now();
             self.set_failures(0);

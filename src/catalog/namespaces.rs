@@ -11,8 +11,8 @@ use parking_lot::RwLock;
 
 use crate::catalog::bindings::BindingCatalog;
 use crate::catalog::dns_drains::DnsDrains;
-use crate::catalog::restore::RestoreState;
-use crate::catalog::system_records::{Catalog, read_all};
+use crate::catalog::restore::{self, RestoreState};
+use crate::catalog::system_records::{self, Catalog, read_all};
 use crate::model::binding::{Binding, BindingState};
 use crate::model::bucket::{self, Bucket};
 use crate::model::change::ConflictPolicy;
@@ -95,6 +95,9 @@ impl NamespaceCatalog {
             ..Self::default()
         };
         read_all(&catalog, store)?;
+        for record in system_records::record_ids_with_prefix(store, &Namespace::iam(), restore::KEY)? {
+            system_records::read(&catalog.restore, store, &record)?;
+        }
         Ok(catalog)
     }
 

@@ -1,23 +1,34 @@
-//! Records whether the cluster was created from a backup, and whether that restore has finished.
+//! Records whether an engine was created from a backup, and whether it has its data.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::RwLock;
 
 use crate::catalog::iam_values;
 use crate::catalog::system_records::Catalog;
 use crate::model::errors::RegionError;
 use crate::model::ids::Namespace;
+use crate::model::placement::PlacementId;
 use crate::model::record::RecordId;
 use crate::model::request::WriteRequest;
 use crate::model::rows::RegisterRow;
 use crate::wire::codec::DecodeError;
 
-const KEY: &str = "restore";
+/// The key of the state of the last restore, and the prefix of the other keys.
+pub(super) const KEY: &str = "restore";
+const HAS_DATA_KEY: &str = "restore:has-data";
+const EXPECTED_PREFIX: &str = "restore:expected:";
 
 /// The state of the last restore of the whole cluster.
 #[derive(Debug, Default)]
 pub struct RestoreState {
     id: AtomicU64,
     is_incomplete: AtomicBool,
+    /// Set in a placement's engine. It is lost together with the placement's data.
+    has_data: AtomicBool,
+    /// Set in the global engine to the placements that must not serve requests without their data.
+    expected: RwLock<BTreeSet<PlacementId>>,
 }
 
 impl RestoreState {
@@ -30,6 +41,29 @@ impl RestoreState {
     /// the session tokens and cursors of the original cluster are rejected even if the name is reused.
     pub fn id(&self) -> u64 {
         self.id.load(Ordering::Acquire)
+    }
+
+    /// Returns the write with which a placement's engine records that it has its data.
+    pub(crate) fn confirm_data() -> WriteRequest {
+        iam_values::put(HAS_DATA_KEY, &true)
+    }
+
+    /// Returns whether this engine has confirmed its data, or has started to restore it.
+    pub(crate) fn has_data(&self) -> bool {
+        self.id() != 0 || self.has_data.load(Ordering::Acquire)
+    }
+
+    /// Returns the write with which the global engine changes [`Self::expects_data`].
+    pub(crate) fn expect_data(placement: PlacementId, is_expected: bool) -> WriteRequest {
+        iam_values::put(
+            &format!("{EXPECTED_PREFIX}{placement}"),
+            &(placement, is_expected),
+        )
+    }
+
+    /// Returns whether a placement is closed unless its engine [has data](Self::has_data).
+    pub(crate) fn expects_data(&self, placement: PlacementId) -> bool {
+        self.expected.read().contains(&placement)
     }
 
     /// Fails while the cluster has only part of its data.
@@ -54,6 +88,17 @@ impl Catalog for RestoreState {
         {
             self.is_incomplete.store(is_incomplete, Ordering::Release);
             self.id.store(id, Ordering::Release);
+        } else if record.key.as_str() == HAS_DATA_KEY {
+            self.has_data
+                .store(iam_values::decode(row)? == Some(true), Ordering::Release);
+        } else if record.key.as_str().starts_with(EXPECTED_PREFIX)
+            && let Some((placement, is_expected)) = iam_values::decode::<(PlacementId, bool)>(row)?
+        {
+            if is_expected {
+                self.expected.write().insert(placement);
+            } else {
+                self.expected.write().remove(&placement);
+            }
         }
         Ok(())
     }

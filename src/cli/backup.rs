@@ -12,18 +12,23 @@ use crate::api::v1::cluster::backups::{Backup, BackupJob, BackupJobs, Backups, C
 use crate::backup::{self, Progress, Target};
 use crate::cli::client::{Client, Request, RequestPath};
 use crate::cli::client_command::Context;
+use crate::cli::connection::ConnectionArgs;
 use crate::cli::error::{CliError, Outcome, note};
-use crate::cli::{args, text};
+use crate::cli::recovery_secrets::SecretsCommand;
+use crate::cli::restore::{self, RestoreArgs};
+use crate::cli::text;
 use crate::config::ClusterConfig;
-use crate::model::ids::{BackupName, Namespace};
+use crate::model::ids::BackupName;
 
 const BACKUPS: &str = "/v1/cluster/backups";
 const JOBS: &str = "/v1/cluster/backup-jobs";
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between progress lines if the standard error is not a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which a command that follows a job renews a login with `--auth-key`.
+const LOGIN_INTERVAL: Duration = Duration::from_secs(60);
 /// Allows for a target that times out.
-const LIST_TIMEOUT: Duration = Duration::from_secs(180);
+pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Subcommands of `backup`.
 #[derive(Debug, Subcommand)]
@@ -75,6 +80,9 @@ pub(crate) enum BackupCommand {
     },
     /// Restore a namespace or bucket, or a whole backup into a new cluster
     Restore(RestoreArgs),
+    /// Save the secrets for a disaster recovery in one file, or unpack that file
+    #[command(subcommand)]
+    Secrets(SecretsCommand),
     /// List recent jobs, or wait for one
     Jobs {
         /// ID of the job to wait for
@@ -91,57 +99,13 @@ pub(crate) enum BackupCommand {
 #[derive(Debug, Args)]
 pub(crate) struct JobArgs {
     /// Name of the backup; optional if there is only one
-    backup: Option<BackupName>,
+    pub(super) backup: Option<BackupName>,
     /// Return once the job has been accepted
     #[arg(long)]
-    no_wait: bool,
+    pub(super) no_wait: bool,
 }
 
-/// Arguments of `backup restore`.
-#[derive(Debug, Args)]
-#[command(after_help = "Examples:
-  atoll backup restore --namespace shop --at 10m --dry-run
-  atoll backup restore --bucket photos --prefix 2026/ --into photos-copy --at 2027-01-31T12:00:00Z
-  atoll backup restore --all
-The destination ends up equal to the backup, so keys that were created later are deleted.")]
-#[command(group = clap::ArgGroup::new("scope").args(["all", "namespace"]).required(true))]
-pub(crate) struct RestoreArgs {
-    #[command(flatten)]
-    job: JobArgs,
-    /// A UTC time, a duration ago such as `10m`, or `end` for all archived changes [default: the
-    /// newest restore point]
-    #[arg(long, value_name = "TIME", value_parser = args::absolute_time)]
-    at: Option<String>,
-    /// Restore all data, settings and access keys into an empty cluster
-    #[arg(long, conflicts_with_all = ["namespace", "prefix", "into", "keep_extra"])]
-    all: bool,
-    /// The namespace or bucket to restore, as NAME or TENANT/NAME
-    #[arg(long, visible_alias = "bucket", value_name = "NAME")]
-    namespace: Option<Namespace>,
-    /// Restore only the keys with this prefix
-    #[arg(long)]
-    prefix: Option<String>,
-    /// Write to this namespace or bucket instead of the original, as NAME or TENANT/NAME
-    #[arg(long, value_name = "NAME")]
-    into: Option<Namespace>,
-    /// Show what would change, and change nothing
-    #[arg(long)]
-    dry_run: bool,
-    /// Keep the keys that did not exist at the restore point
-    #[arg(long)]
-    keep_extra: bool,
-    /// Skip objects whose data is missing or corrupt in the backup, and then exit with 1
-    #[arg(long)]
-    skip_corrupt: bool,
-    /// Do not restore access keys, which need the original cluster's auth.key
-    #[arg(long, conflicts_with = "namespace")]
-    skip_access_keys: bool,
-    /// Skip the confirmation prompt
-    #[arg(long, short)]
-    yes: bool,
-}
-
-fn flag(name: &'static str, is_set: bool) -> (&'static str, Option<&'static str>) {
+pub(super) fn flag(name: &'static str, is_set: bool) -> (&'static str, Option<&'static str>) {
     (name, is_set.then_some("true"))
 }
 
@@ -161,7 +125,8 @@ pub(crate) async fn run(command: BackupCommand, context: &mut Context) -> Result
             job,
             config: Some(config),
         } => verify_offline(&job, &config, context).await,
-        BackupCommand::Restore(args) => restore(&args, context).await,
+        BackupCommand::Restore(args) => restore::run(&args, context).await,
+        BackupCommand::Secrets(command) => command.run(context).await,
         BackupCommand::Jobs { id: Some(id) } => wait(&id, context).await,
         BackupCommand::Jobs { id: None } => {
             let list: BackupJobs = context
@@ -208,35 +173,6 @@ pub(crate) async fn run(command: BackupCommand, context: &mut Context) -> Result
     }
 }
 
-async fn restore(args: &RestoreArgs, context: &mut Context) -> Result<Outcome, CliError> {
-    if let Some(destination) = args
-        .into
-        .as_ref()
-        .or(args.namespace.as_ref())
-        .filter(|_| !args.yes && !args.dry_run)
-    {
-        args::confirm(
-            &format!(
-                "replacing the contents of {destination}/{}",
-                args.prefix.as_deref().unwrap_or_default()
-            ),
-            "restore",
-        )?;
-    }
-    let query = [
-        ("at", args.at.as_deref()),
-        ("namespace", args.namespace.as_ref().map(Namespace::as_str)),
-        ("prefix", args.prefix.as_deref()),
-        ("into", args.into.as_ref().map(Namespace::as_str)),
-        flag("all", args.all),
-        flag("dry_run", args.dry_run),
-        flag("keep_extra", args.keep_extra),
-        flag("skip_corrupt", args.skip_corrupt),
-        flag("skip_access_keys", args.skip_access_keys),
-    ];
-    start(&args.job, "restore", &query, context).await
-}
-
 /// Runs `storage claim`.
 pub(super) async fn claim_cold_store(force: bool, context: &mut Context) -> Result<Outcome, CliError> {
     let path = RequestPath::new("/v1/cluster/storage/claim").query_optional("force", force.then_some("true"));
@@ -265,29 +201,16 @@ fn select(args: &JobArgs, names: &[&str]) -> Result<usize, CliError> {
     }))
 }
 
-async fn start(
+pub(super) async fn start(
     args: &JobArgs,
     action: &str,
     query: &[(&'static str, Option<&str>)],
     context: &mut Context,
 ) -> Result<Outcome, CliError> {
     let client = context.connection.client()?;
-    let list: Backups = client
-        .send_json(
-            Request::get(RequestPath::new(BACKUPS).query("names_only", "true")),
-            "list the backups",
-        )
-        .await?;
-    let names: Vec<&str> = list.backups.iter().map(|backup| backup.name.as_str()).collect();
-    let path = RequestPath::new(BACKUPS)
-        .segment(names[select(args, &names)?])?
-        .segment(action)?;
-    let path = query
-        .iter()
-        .fold(path, |path, (name, value)| path.query_optional(name, *value));
-    let job: BackupJob = client
-        .send_json(Request::new(Method::POST, path), &format!("{action} the backup"))
-        .await?;
+    let list = configured(&client).await?;
+    let names: Vec<&str> = list.iter().map(|backup| backup.name.as_str()).collect();
+    let job = submit(&client, names[select(args, &names)?], action, query).await?;
     if args.no_wait {
         context.show(&job, &format!("started job {}", job.id))?;
         return Ok(Outcome::Success);
@@ -299,10 +222,40 @@ async fn start(
     wait(&job.id, context).await
 }
 
-/// Shows the progress of a job until it has finished, and then its result.
-async fn wait(id: &str, context: &mut Context) -> Result<Outcome, CliError> {
-    let (client, mut status): (Client, _) = (context.connection.client()?, StatusLine::new());
-    let job = loop {
+/// Lists the configured backups without reading their targets.
+pub(super) async fn configured(client: &Client) -> Result<Vec<Backup>, CliError> {
+    let request = Request::get(RequestPath::new(BACKUPS).query("names_only", "true"));
+    Ok(client
+        .send_json::<Backups>(request, "list the backups")
+        .await?
+        .backups)
+}
+
+pub(super) async fn submit(
+    client: &Client,
+    backup: &str,
+    action: &str,
+    query: &[(&'static str, Option<&str>)],
+) -> Result<BackupJob, CliError> {
+    let path = RequestPath::new(BACKUPS).segment(backup)?.segment(action)?;
+    let path = query
+        .iter()
+        .fold(path, |path, (name, value)| path.query_optional(name, *value));
+    Ok(client
+        .send_json(Request::new(Method::POST, path), &format!("{action} the backup"))
+        .await?)
+}
+
+/// Shows the progress of a job until it has finished, and returns it with all missing data.
+pub(super) async fn follow(id: &str, connection: &ConnectionArgs) -> Result<BackupJob, CliError> {
+    let mut client = connection.client()?;
+    let mut logged_in_at = Instant::now();
+    let mut status = StatusLine::new();
+    let mut job = loop {
+        if logged_in_at.elapsed() >= LOGIN_INTERVAL {
+            client = connection.client()?;
+            logged_in_at = Instant::now();
+        }
         match client
             .send_json::<BackupJob>(Request::get(RequestPath::new(JOBS).segment(id)?), "get the job")
             .await
@@ -315,17 +268,48 @@ async fn wait(id: &str, context: &mut Context) -> Result<Outcome, CliError> {
         }
         sleep(POLL_INTERVAL).await;
     };
-    drop(status);
+    let mut page = 0;
+    while (job.missing.len() as u64) < job.rows.get("missing").copied().unwrap_or(0) {
+        page += 1;
+        let path = RequestPath::new(JOBS)
+            .segment(id)?
+            .query("missing_page", &page.to_string());
+        let next: BackupJob = client
+            .send_json(Request::get(path), "list the missing data")
+            .await?;
+        if next.missing.is_empty() {
+            break;
+        }
+        job.missing.extend(next.missing);
+    }
+    Ok(job)
+}
+
+/// Shows the progress of a job until it has finished, and then its result.
+async fn wait(id: &str, context: &mut Context) -> Result<Outcome, CliError> {
+    let job = follow(id, &context.connection).await?;
+    ignore_closed_output(context.show_if_json(&job))?;
+    show_report(&job, context)?;
     if job.state != "succeeded" {
-        context.show_if_json(&job)?;
         return Err(CliError::Input(job.message));
     }
+    // Version 1.0.0 reports an incomplete restore as a success.
+    Ok(Outcome::from(!job.rows.contains_key("skipped_corrupt")))
+}
+
+/// Prints the changes and the missing data of a finished job, unless `--json` is set.
+pub(super) fn show_report(job: &BackupJob, context: &mut Context) -> Result<(), CliError> {
     let mut lines: Vec<String> = job
         .examples
         .iter()
         .map(|example| format!("  {}", text::escape(example)))
         .collect();
     lines.sort();
+    lines.extend(
+        job.missing
+            .iter()
+            .map(|entry| format!("  missing: {}", text::escape(entry))),
+    );
     if job
         .rows
         .iter()
@@ -342,9 +326,19 @@ async fn wait(id: &str, context: &mut Context) -> Result<Outcome, CliError> {
         .map(|(outcome, count)| format!("{} {outcome}", text::count(*count)))
         .collect();
     lines.extend((!counts.is_empty()).then(|| counts.join(", ")));
-    lines.push(job.message.clone());
-    context.show(&job, &lines.join("\n"))?;
-    Ok(Outcome::from(!job.rows.contains_key("skipped_corrupt")))
+    lines.extend((job.state == "succeeded").then(|| job.message.clone()));
+    if context.connection.json || lines.is_empty() {
+        return Ok(());
+    }
+    ignore_closed_output(context.output.line(&lines.join("\n")))
+}
+
+/// A closed pipe would end the command with status 0, even if a job has failed.
+pub(super) fn ignore_closed_output(printed: Result<(), CliError>) -> Result<(), CliError> {
+    match printed {
+        Err(CliError::OutputClosed) => Ok(()),
+        printed => printed,
+    }
 }
 
 async fn verify_offline(args: &JobArgs, config: &Path, context: &mut Context) -> Result<Outcome, CliError> {

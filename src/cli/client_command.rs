@@ -52,7 +52,11 @@ pub(crate) fn run(
         // Flush even after an error, so that partial output is not lost.
         let flushed = context.output.flush();
         let outcome = outcome?;
-        flushed.map(|()| outcome)
+        match flushed {
+            // A closed pipe must not turn a negative result into a success.
+            Ok(()) | Err(CliError::OutputClosed) => Ok(outcome),
+            Err(error) => Err(error),
+        }
     });
     // A pending stdin read must not block the exit.
     runtime.shutdown_background();

@@ -18,7 +18,7 @@ use crate::model::placement::{PlacementName, Transit};
 /// Interval between progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum timeout of a creation, which waits for all members to start their partitions.
-const CREATE_TIMEOUT_MS: u64 = 30_000;
+pub(super) const CREATE_TIMEOUT_MS: u64 = 30_000;
 
 /// Subcommands of `placement`.
 #[derive(Debug, Subcommand)]
@@ -66,6 +66,14 @@ pub(crate) enum PlacementCommand {
         /// Skip the confirmation prompt of --force
         #[arg(long, short, requires = "force")]
         yes: bool,
+    },
+    /// Serve requests in a placement whose data is lost and cannot be restored
+    Open {
+        /// Name of the placement
+        name: PlacementName,
+        /// Accept that the lost data is reported as nonexistent
+        #[arg(long)]
+        force: bool,
     },
     /// Delete a placement that no namespace, bucket or tenant uses
     Delete {
@@ -130,6 +138,7 @@ pub(crate) async fn run(command: PlacementCommand, context: &mut Context) -> Res
             }
             return change(&member, Method::DELETE, force, context).await;
         }
+        PlacementCommand::Open { name, force } => open(name, force, context).await?,
         PlacementCommand::Delete { name } => {
             let request = Request::new(Method::DELETE, path(name)?);
             client
@@ -157,8 +166,25 @@ pub(crate) fn is_selected(placement: Option<PlacementName>, option: Option<Place
     option.is_none() || placement == option.filter(|name| !name.is_global())
 }
 
-fn path(name: PlacementName) -> Result<RequestPath, CliError> {
+pub(super) fn path(name: PlacementName) -> Result<RequestPath, CliError> {
     Ok(RequestPath::new(PLACEMENTS).segment(name.as_str())?)
+}
+
+async fn open(name: PlacementName, is_forced: bool, context: &mut Context) -> Result<(), CliError> {
+    let path = path(name)?
+        .segment("open")?
+        .query_optional("force", is_forced.then_some("true"));
+    let client = context.connection.client()?;
+    let (raw, _) = client
+        .send_placement(
+            Request::new(Method::POST, path),
+            &format!("open placement {name}"),
+        )
+        .await?;
+    context.show(
+        &raw,
+        &format!("placement {name} no longer waits for a restore to start"),
+    )
 }
 
 async fn put(

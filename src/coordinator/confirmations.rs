@@ -86,7 +86,7 @@ impl Confirmations {
     }
 
     /// Like [`Self::confirm_settings`], but skips unreachable regions and ignores a timeout.
-    pub(super) async fn confirm_where_reachable(&self, deadline: Instant, admission: &Admission) {
+    pub(crate) async fn confirm_where_reachable(&self, deadline: Instant, admission: &Admission) {
         let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
         let change = &self.settings_token();
         let is_reachable = |peer: &PeerRegion| {

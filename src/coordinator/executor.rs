@@ -244,20 +244,42 @@ impl Executor {
         }
     }
 
+    /// Fails while a restore is incomplete, or while this placement is waiting for a restore.
+    pub(crate) fn check_restored(&self) -> Result<(), RegionError> {
+        let restore = &self.namespaces.restore;
+        let global = &self.scope.global_namespaces.restore;
+        let Some(id) = self
+            .scope
+            .placement
+            .filter(|id| !restore.has_data() && global.expects_data(*id))
+        else {
+            return restore.check_complete();
+        };
+        let name = id.name;
+        let has_other_regions = self.placements.regions(name) != [self.identity.region];
+        if has_other_regions && self.replicas.is_resyncing() {
+            return Ok(());
+        }
+        Err(RegionError::unavailable(format!(
+            "placement {name} has not been restored from its backup: run `atoll backup restore --all`, \
+             or abandon its data with `atoll placement open {name} --force`"
+        )))
+    }
+
     /// Rejects requests for records while the cluster is being restored from a backup.
     async fn check_restore(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
-        let (request, restore) = (execution.request, &self.namespaces.restore);
+        let request = execution.request;
         // A barrier returns no data, and a restore needs barriers to set conflict policies.
         let is_barrier = matches!(request.action, Action::Read(Query::Barrier { .. }));
         let is_exempt = request.principal == Principal::Store || !request.accesses_records() || is_barrier;
-        if is_exempt || restore.check_complete().is_ok() {
+        if is_exempt || self.check_restored().is_ok() {
             return Ok(());
         }
         // The restore may have finished without this node having applied the completion record.
         let system = PartitionScope::Partition(SYSTEM_PARTITION);
         let catching_up = Box::pin(self.replicas.catch_up_with_region(system));
         let _ = timeout_at(execution.deadline, catching_up).await;
-        restore.check_complete()
+        self.check_restored()
     }
 
     /// Rejects consistency requirements that cannot be met regardless of where the request runs.

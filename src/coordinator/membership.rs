@@ -31,6 +31,7 @@ use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_region::PeerRegion;
 use crate::topology::peer_regions::PeerRegions;
 use crate::topology::region_table::RegionTable;
+use crate::wire::agreement::{REGIONS, REGIONS_FORCED};
 use crate::wire::region_list::{decode_region_list, encode_region_list};
 
 /// Interval between checks of a condition that depends on other regions.
@@ -140,9 +141,9 @@ impl Membership {
         loop {
             let list = self.changeable_list()?;
             let next = transition(&list)?;
-            let (mut voters, mut subject): (Vec<RegionId>, _) = (list.voters().collect(), "regions");
+            let (mut voters, mut subject): (Vec<RegionId>, _) = (list.voters().collect(), REGIONS);
             if let Some(minority) = self.minority(&list, fallback, deadline).await {
-                (voters, subject) = (minority, "regions-forced");
+                (voters, subject) = (minority, REGIONS_FORCED);
                 self.publish(deadline).await;
             } else {
                 tokio::select! {

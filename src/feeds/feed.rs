@@ -147,7 +147,7 @@ impl Feed {
     /// Checks that this region still serves the generation of the namespace that the feed follows.
     fn check_namespace(&self) -> Result<(), RegionError> {
         let Feeds { namespaces, log, .. } = &*self.feeds;
-        namespaces.restore.check_complete()?;
+        self.feeds.iam.executor.check_restored()?;
         self.feeds.scope.check_read(&self.selector.namespace)?;
         if let Some(reason) = log.peers.list().exclusion(&log.identity.region) {
             return Err(RegionError::unavailable(reason));

@@ -55,6 +55,13 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
+    /// Returns the accepted value with its instance and ballot. The value may not have been chosen.
+    #[must_use]
+    pub fn into_accepted(self) -> Option<(u64, Ballot, Bytes)> {
+        self.accepted
+            .map(|(ballot, value)| (self.instance, ballot, value))
+    }
+
     /// Votes on a proposal. The updated state must be durable before a granted vote is sent.
     ///
     /// `replicated` holds the states of other regions as far as they have been replicated here. A

@@ -112,6 +112,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("backup/jobs", Worker, false, FullNode),
     ("backup/sites", Worker, false, FullNode),
     ("backup/targets", Worker, false, FullNode),
+    ("backup/restore-guard", Worker, false, FullNode),
     ("backup/archive", Worker, false, FullNode),
 ];
 

@@ -10,10 +10,12 @@ use futures_util::{Stream, StreamExt as _};
 use tokio::time::Instant;
 
 use crate::admission::Admission;
+use crate::admission::pools::Queue;
 use crate::auth::envelope::Secret;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
 use crate::coordinator::local_chunks::LocalChunks;
+use crate::model::chunk::Chunk;
 use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::object::{ChunkId, ObjectVersion};
@@ -200,6 +202,45 @@ impl Objects {
             Some(bytes) => Ok(bytes),
             None => self.replicas.fetch(partition, id).await,
         }
+    }
+
+    /// Like [`Self::read_chunk`], but bypasses this node's cache, which can hide a lost pack.
+    pub(crate) async fn read_stored_chunk(
+        &self,
+        partition: PartitionId,
+        id: ChunkId,
+    ) -> Result<Bytes, RegionError> {
+        self.local_chunks.packs.evict(&id);
+        self.read_chunk(partition, id).await
+    }
+
+    /// Stores a lost chunk of `partition` on a majority of its replicas, and reads the chunk back.
+    pub(crate) async fn restore_chunk(
+        &self,
+        partition: PartitionId,
+        chunk: &Chunk,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        let replicator = &self.uploader.replicator;
+        let permit = admission.acquire(Queue::StoredChunks).await;
+        replicator
+            .store_chunk(&replicator.chunk_holders(partition), chunk, permit)
+            .await?;
+        self.read_stored_chunk(partition, chunk.id()).await.map(drop)
+    }
+
+    /// Reads every chunk of a version, and checks it against its hash.
+    pub(crate) async fn read_back(
+        &self,
+        bucket: &Namespace,
+        key: &Key,
+        version: &ObjectVersion,
+    ) -> Result<(), RegionError> {
+        let partition = self.partition(bucket, key);
+        for id in self.replicas.all_chunks(partition, version).await? {
+            self.read_stored_chunk(partition, id).await?;
+        }
+        Ok(())
     }
 
     fn partition(&self, bucket: &Namespace, key: &Key) -> PartitionId {

@@ -74,6 +74,11 @@ impl PackReader {
         self.cache.clear();
     }
 
+    /// Makes the next read of a chunk access its pack.
+    pub(crate) fn evict(&self, id: &ChunkId) {
+        self.cache.remove(id);
+    }
+
     /// Records that a client has read a chunk of an `INTELLIGENT_TIERING` object.
     pub(crate) fn record_access(&self, id: &ChunkId) {
         let mut set = WriteSet::new();

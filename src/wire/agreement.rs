@@ -11,6 +11,10 @@ const FORMAT: u8 = 1;
 /// The leading colon keeps a key from being read as a setting of a namespace.
 const PREFIX: &str = ":agreement:";
 const HOME_PREFIX: &str = "home:";
+/// The subject of changes to the region list.
+pub const REGIONS: &str = "regions";
+/// The subject of changes to the region list that a minority of the regions decides.
+pub const REGIONS_FORCED: &str = "regions-forced";
 
 /// Returns the ID of the record that stores a region's state for a subject. Only that region
 /// writes the record.
@@ -28,6 +32,17 @@ pub fn record_of(subject: &str, region: RegionId) -> RecordId {
 #[must_use]
 pub fn is_vote(namespace: &Namespace, key: &Key) -> bool {
     *namespace == Namespace::system() && key.as_str().starts_with(PREFIX)
+}
+
+/// Returns whether `record` is a vote on the region list.
+#[must_use]
+pub fn is_region_list_vote(record: &RecordId) -> bool {
+    let vote = record
+        .key
+        .as_str()
+        .strip_prefix(PREFIX)
+        .and_then(|key| key.split_once(':'));
+    matches!(vote, Some((_, REGIONS | REGIONS_FORCED)))
 }
 
 /// Returns the subject of the election of a namespace's first home region. `stored` includes the

@@ -56,6 +56,7 @@ mod quotas;
 mod regions;
 mod relays;
 mod restarts;
+mod restores;
 mod retention;
 mod rollbacks;
 mod scripts;

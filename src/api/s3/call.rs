@@ -313,7 +313,10 @@ impl Call {
                 session: SessionToken::default(),
                 at_home: false,
             }),
-            None => Err(no_such_bucket()),
+            None => {
+                api.objects.records.executor.check_restored()?;
+                Err(no_such_bucket())
+            }
         }
     }
 

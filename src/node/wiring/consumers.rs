@@ -53,6 +53,8 @@ pub(crate) fn build(
         scope: node.scope.clone(),
         placements: Arc::clone(&coordinator.placements),
         global_database: node.parent.as_ref().map(|parent| parent.handles.database.clone()),
+        global_iam: Arc::clone(node.parent.as_ref().map_or(iam, |parent| &parent.coordinator.iam)),
+        placement_admin: Arc::clone(&coordinator.placement_admin),
         configs: cluster.backups.clone(),
         scratch: ports.scratch.clone(),
         disk_reserve_bytes: cluster.storage.disk_reserve_bytes,

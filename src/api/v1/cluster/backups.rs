@@ -20,6 +20,8 @@ use crate::backup::{
 };
 use crate::config::BackupConfig;
 use crate::model::errors::RegionError;
+use crate::model::ids::Namespace;
+use crate::model::placement::Transit;
 use crate::ports::clock::{Clock as _, format_wall_time};
 
 const fn flag(name: &'static str, description: &'static str) -> Parameter {
@@ -109,12 +111,24 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
             "Keeps the keys that did not exist at the restore point",
         ),
         flag(
-            "skip_corrupt",
-            "Skips objects whose data is missing or corrupt in the backup",
+            "lost",
+            "Only repairs the unreadable objects in `namespace`, or in all buckets",
         ),
+        flag(
+            "force",
+            "Allows replacing any live key. With `all`, serves requests even if data is missing",
+        ),
+        flag("skip_corrupt", "With `all`, the same as `force`"),
         flag("skip_access_keys", "With `all`, does not restore access keys"),
     ])
     .responses(202, "The job", json::<BackupJob>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/restore",
+        "Returns the state of the restore of the cluster, or of a placement.",
+        Handler::Operators("backup.restore_status", |api, _| Box::pin(restore_status(api))),
+    )
+    .responses(200, "The state", json::<RestoreStatus>()),
     Endpoint::new(
         Get,
         "/v1/cluster/backup-jobs",
@@ -128,6 +142,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Returns the progress or result of a backup job.",
         Handler::Operators("backup_job.get", |api, http| Box::pin(job(api, http))),
     )
+    .query(&[Text("missing_page", "The page of `missing`, starting at 0")])
     .responses(200, "The job", json::<BackupJob>()),
     Endpoint::new(
         Delete,
@@ -275,10 +290,30 @@ pub(crate) struct BackupJob {
     /// Progress of the current phase.
     pub(crate) progress: JobProgress,
     /// For a restore, the numbers of rows that were or would be `written`, `deleted`, `undeleted`,
-    /// `unchanged`, `skipped_erased` and `skipped_corrupt`.
+    /// `repaired`, `unchanged`, `skipped_erased` and `missing`.
     pub(crate) rows: BTreeMap<String, u64>,
     /// For a restore, the first changes of each kind, and any warnings.
     pub(crate) examples: Vec<String>,
+    /// One page of the data that a failed restore is missing, with the reasons. Empty after the last
+    /// page, and in lists of jobs.
+    #[serde(default)]
+    pub(crate) missing: Vec<String>,
+}
+
+/// The state of the restore of a whole cluster or placement.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RestoreStatus {
+    /// Whether data requests fail until a restore completes.
+    pub(crate) pending: bool,
+    /// Whether a restore of a whole backup has completed.
+    pub(crate) restored: bool,
+    /// The backup of the lost cluster or placement that has the newest restore point.
+    pub(crate) source: Option<String>,
+    /// The reasons why other backups cannot be used.
+    pub(crate) warnings: Vec<String>,
+    /// The placements, each with the endpoints that accept its backup jobs. A list is empty if the
+    /// responding node accepts them.
+    pub(crate) placements: BTreeMap<String, Vec<String>>,
 }
 
 /// The progress of one phase of a job.
@@ -326,6 +361,7 @@ impl BackupJob {
             progress: JobProgress::from(&job.report),
             rows: job.report.rows,
             examples: job.report.examples,
+            missing: Vec::new(),
         }
     }
 }
@@ -445,10 +481,22 @@ async fn restore(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     }
     let query = http.query;
     let namespace = |name: &str| name.parse().map_err(|error| Problem::invalid(format!("{error}")));
+    let is_lost = query.flag("lost")?;
     let scope = match (
         query.flag("all")?,
         ["namespace", "prefix", "into"].map(|name| query.text(name)),
     ) {
+        (false, [bucket, prefix, None]) if is_lost && query.text("at").is_none() => {
+            RestoreScope::LostObjects {
+                bucket: bucket.map(namespace).transpose()?,
+                prefix: prefix.unwrap_or_default().to_owned(),
+            }
+        }
+        _ if is_lost => {
+            return Err(Problem::invalid(
+                "\"lost\" cannot be combined with \"all\", \"at\" or \"into\"",
+            ));
+        }
         (true, [None, None, None]) => RestoreScope::Cluster {
             skip_access_keys: query.flag("skip_access_keys")?,
         },
@@ -473,7 +521,7 @@ async fn restore(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         point,
         is_dry_run: query.flag("dry_run")?,
         keeps_extra: query.flag("keep_extra")?,
-        skips_corrupt: query.flag("skip_corrupt")?,
+        is_forced: query.flag("force")? || (query.flag("skip_corrupt")? && query.flag("all")?),
         restores_settings: false,
     };
     submit(api, http, JobKind::Restore(request)).await
@@ -492,13 +540,43 @@ async fn jobs(api: &ClusterApi, _: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn job(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    Ok(responses::json(&BackupJob::new(
-        api,
-        api.backups
-            .jobs
-            .get(api.scope.unqualify(http.params[0]).parse()?)
-            .await?,
-    )))
+    let jobs = &api.backups.jobs;
+    let job = jobs.get(api.scope.unqualify(http.params[0]).parse()?).await?;
+    let missing = jobs.missing(&job, http.query.number("missing_page")?.unwrap_or(0))?;
+    Ok(responses::json(&BackupJob {
+        missing,
+        ..BackupJob::new(api, job)
+    }))
+}
+
+async fn restore_status(api: &ClusterApi) -> HttpResult {
+    let backups = &api.backups;
+    for iam in [&backups.global_iam, &api.iam] {
+        iam.executor
+            .replicas
+            .catch_up_with_configuration(&Namespace::iam())
+            .await?;
+    }
+    let (source, warnings) = Box::pin(backups.restore_source()).await;
+    let mut placements = BTreeMap::new();
+    for placement in api.scope.global_peers.list().placements() {
+        let is_proxied = placement.transit == Transit::Proxy && backups.access.rules.auth_key.is_some();
+        let is_accepted = is_proxied || placement.is_serving(&api.identity.region);
+        let nodes = api.settings.node_urls.iter();
+        let members = nodes.filter(|(region, _)| !is_accepted && placement.is_serving(region));
+        placements.insert(
+            placement.id.name.to_string(),
+            members.map(|(_, url)| url.clone()).collect(),
+        );
+    }
+    let pending = backups.check_restored().is_err();
+    Ok(responses::json(&RestoreStatus {
+        pending,
+        restored: !pending && api.namespaces.restore.id() != 0,
+        source: source.map(|name| name.to_string()),
+        warnings,
+        placements,
+    }))
 }
 
 async fn cancel(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {

@@ -9,13 +9,14 @@ use utoipa::ToSchema;
 use super::regions::deadline;
 use crate::api::body::parse_object;
 use crate::api::endpoints::Parameter::Text;
-use crate::api::endpoints::Verb::{Delete, Get, Put};
+use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, json};
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
+use crate::api::problem::{HttpResult, Problem};
 use crate::api::state::ClusterApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::{path, responses};
+use crate::catalog::restore::RestoreState;
 use crate::model::ids::{PartitionCount, RegionId};
 use crate::model::placement::{self, Transit};
 
@@ -55,6 +56,14 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("placement.delete", |api, http| Box::pin(delete(api, http))),
     )
     .responses(204, "Deleted", Content::Empty),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/placements/{placement}/open",
+        "Lets a placement that is waiting for a restore serve requests without its data.",
+        Handler::Operators("placement.open", |api, http| Box::pin(open(api, http))),
+    )
+    .query(&[Text("force", "Must be `true`")])
+    .responses(200, "The placement", json::<Placement>()),
     Endpoint::new(
         Put,
         "/v1/cluster/placements/{placement}/regions/{region}",
@@ -187,11 +196,38 @@ async fn delete(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     Ok(responses::no_content())
 }
 
+async fn open(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let id = api.placement_admin.get(path::name(http.params[0])?)?.id;
+    if !http.query.flag("force")? {
+        return Err(Problem::invalid(
+            "the placement would report its lost data as nonexistent: restore it with `atoll backup \
+             restore --all`, or pass force=true (--force)",
+        ));
+    }
+    api.iam
+        .write_all(vec![RestoreState::expect_data(id, false)])
+        .await?;
+    let admission = api.admitter.admit_unlimited()?;
+    let confirmations = &api.iam.executor.settings.confirmations;
+    confirmations
+        .confirm_where_reachable(deadline(api, http)?, &admission)
+        .await;
+    get(api, http).await
+}
+
 async fn add_region(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let (name, region) = (path::name(http.params[0])?, path::region(http.params[1])?);
+    let previous = api.placement_admin.get(name)?.id;
     api.placement_admin
         .add_region(name, region, deadline(api, http)?)
         .await?;
+    // A placement that has lost its last copy restarts under a new ID, and needs a restore.
+    let id = api.placement_admin.get(name)?.id;
+    if id != previous && api.namespaces.restore.expects_data(previous) {
+        api.iam
+            .write_all(vec![RestoreState::expect_data(id, true)])
+            .await?;
+    }
     get(api, http).await
 }
 

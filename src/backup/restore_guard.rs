@@ -1,0 +1,137 @@
+//! Keeps a placement closed while its data is missing, and reports unfinished restores and
+//! placements without a backup (decision 0099).
+
+use crate::backup::error::BackupError;
+use crate::backup::manifest::Manifest;
+use crate::backup::placement::check_source;
+use crate::backup::service::Backups;
+use crate::backup::target::Target;
+use crate::catalog::restore::RestoreState;
+use crate::model::errors::RegionError;
+use crate::model::health::{Condition, Severity, Subject};
+use crate::model::ids::{BackupName, Namespace};
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::placement::PlacementName;
+
+impl Backups {
+    /// Fails while this engine is closed because its data has not been restored.
+    pub(crate) fn check_restored(&self) -> Result<(), RegionError> {
+        self.jobs.iam.executor.check_restored()
+    }
+
+    fn has_namespaces(&self, placement: PlacementName) -> bool {
+        self.scope
+            .global_namespaces
+            .bindings
+            .placements(None)
+            .contains(&placement)
+    }
+
+    /// Updates the health conditions of restores and of placements without a backup.
+    pub(super) fn report_restore_conditions(&self) {
+        let unrestored = self.check_restored().is_err().then(|| Condition {
+            subject: Subject::Rows,
+            severity: Severity::Lost,
+            summary: "the data has not been restored from its backup".to_owned(),
+            remedy: "see `atoll backup jobs`, and run `atoll backup restore --all`".to_owned(),
+        });
+        self.conditions.set("restore", unrestored);
+        let is_backed_up = self.configs.iter().any(|config| config.region.is_some());
+        let uncovered: Vec<String> = self
+            .uncovered_placements()
+            .filter(|name| is_backed_up && self.scope.placement.is_none() && self.has_namespaces(*name))
+            .map(|name| name.to_string())
+            .collect();
+        let uncovered = (!uncovered.is_empty()).then(|| Condition {
+            subject: Subject::Backups,
+            severity: Severity::Warning,
+            summary: format!("no backup covers placement {}", uncovered.join(", ")),
+            remedy: "add a [[backup]] table for each placement to regions.toml".to_owned(),
+        });
+        self.conditions.set("uncovered-placements", uncovered);
+    }
+
+    /// Records in the global engine that this placement is in use and has a backup. If the placement
+    /// later loses all of its copies, it stays closed until it is restored.
+    pub(super) async fn protect_placement(&self) -> Result<(), RegionError> {
+        let Some(id) = self.scope.placement else {
+            return Ok(());
+        };
+        let is_protected = || self.scope.global_namespaces.restore.expects_data(id);
+        let is_writer = self.configs.iter().any(|config| {
+            config.placement == Some(id.name) && config.region == Some(self.log.identity.region)
+        });
+        let global = &self.global_iam.executor.replicas;
+        if !is_writer || is_protected() || global.is_resyncing() || !self.has_namespaces(id.name) {
+            return Ok(());
+        }
+        // A restore writes its expectation before the bindings, so the check is repeated.
+        global.catch_up_with_configuration(&Namespace::iam()).await?;
+        if is_protected() {
+            return Ok(());
+        }
+        if !self.namespaces.restore.has_data() {
+            self.jobs
+                .iam
+                .write_all(vec![RestoreState::confirm_data()])
+                .await?;
+        }
+        // A member that is missing the confirmation would close the placement.
+        let written = self
+            .log
+            .partitions
+            .read(SYSTEM_PARTITION, |view| view.vector.clone());
+        let is_replicated = self
+            .log
+            .peers
+            .voters()
+            .iter()
+            .all(|peer| peer.watermark(SYSTEM_PARTITION).covers_all(&written));
+        if is_replicated {
+            self.global_iam
+                .write_all(vec![RestoreState::expect_data(id, true)])
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a backup was started by this engine, as opposed to a lost predecessor.
+    pub(super) fn has_written(&self, manifest: &Manifest) -> bool {
+        let header = &manifest.header;
+        header.cluster == self.log.identity.cluster
+            && header.placement == self.scope.placement
+            && self
+                .log
+                .partitions
+                .read(SYSTEM_PARTITION, |view| view.vector.get(&header.founder) > 0)
+    }
+
+    /// Returns the backup of a lost predecessor that has the newest restore point, and the problems
+    /// with other backups. Selects none if the backups are from several clusters.
+    pub(crate) async fn restore_source(&self) -> (Option<BackupName>, Vec<String>) {
+        let mut candidates = Vec::new();
+        let mut problems = Vec::new();
+        for config in &self.configs {
+            if config.placement != self.scope.name() {
+                continue;
+            }
+            let loading = async {
+                let manifest = Manifest::load(&Target::open(&config.target).await?).await?;
+                check_source(self, &manifest).map(|()| manifest)
+            };
+            match loading.await {
+                Ok(manifest) if config.region.is_some() && self.has_written(&manifest) => {}
+                Ok(Manifest { header, .. }) => {
+                    candidates.push((header.timeline.newest(), header.cluster, config.name))
+                }
+                Err(BackupError::NoBackup(_)) if config.region.is_some() => {}
+                Err(error) => problems.push(format!("backup {} cannot be used: {error}", config.name)),
+            }
+        }
+        if candidates.windows(2).any(|pair| pair[0].1 != pair[1].1) {
+            problems.push("the backups were written by different clusters".to_owned());
+            return (None, problems);
+        }
+        (candidates.into_iter().max().map(|(.., name)| name), problems)
+    }
+}

@@ -1,0 +1,266 @@
+//! Restores repair lost data, report what they cannot restore, and keep newer data.
+
+use std::fs;
+use std::sync::Arc;
+
+use serde_json::json;
+use tempfile::{TempDir, tempdir};
+
+use crate::backup::backup_test::{
+    READER, WRITER, assert_fails, finish, has_object, large_files, put, run, table,
+};
+use crate::backup::batch;
+use crate::backup::manifest::Manifest;
+use crate::backup::target::Target;
+use crate::model::backup::BatchKind;
+use crate::model::feature_level::FeatureLevel;
+use crate::model::object::ObjectBytes;
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::request::Precondition;
+use crate::model::session::Consistency;
+use crate::node::NodePorts;
+use crate::node::placed_features_test::with_auth_key;
+use crate::node::test_cluster::objects::{content, destination, key, photos, version_of};
+use crate::node::test_cluster::{ClusterBuilder, ClusterNode, TestCluster, until};
+use crate::ports::cold::ColdTier;
+use crate::storage::MemoryCold;
+
+const KMS: &[(&str, &str)] = &[("x-amz-server-side-encryption", "aws:kms")];
+
+fn one_node(target: &TempDir, options: &str) -> ClusterBuilder {
+    with_auth_key()
+        .region("us", 1)
+        .partitions(4)
+        .tables(&table(target, options))
+}
+
+async fn wait_for_finalization(node: &ClusterNode) {
+    until(async || node.handles().peers.levels.active() >= FeatureLevel::V3).await;
+}
+
+/// A restore must not trust unchanged metadata, and its result must be read back
+/// (`restic/restic#2647`).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_versions_of_every_kind_are_repaired_in_place() {
+    let target = tempdir().unwrap();
+    let cluster = with_auth_key()
+        .region("us", 3)
+        .partitions(4)
+        .tables(&table(&target, WRITER));
+    let cluster = cluster.start().await;
+    let node = &cluster[0];
+    node.s3("PUT /photos", &[("x-amz-bucket-object-lock-enabled", "true")], "")
+        .await
+        .expect(200);
+    let mut versions = Vec::new();
+    let hold = [("x-amz-object-lock-legal-hold", "ON")];
+    for (seed, headers) in [("old", &[][..]), ("locked", &hold[..]), ("sealed", KMS)] {
+        let bytes = content(seed, 100_000);
+        let written = node.s3("PUT /photos/k", headers, &bytes).await.expect(200);
+        let id = written.headers["x-amz-version-id"].to_str().unwrap();
+        versions.push((format!("GET /photos/k?versionId={id}"), bytes));
+    }
+    // Enough parts to need a chunk list, with boundaries that a new upload would not reproduce.
+    let part = content("part", 20_000);
+    let parts = vec![Arc::new(version_of(&node.store_object("parts", &part).await)); 20];
+    let admission = node.coordinator().admitter.admit(0, None).unwrap();
+    let joined = node
+        .objects
+        .join(&destination(&photos(), &key("parts")), &parts, &admission)
+        .await
+        .unwrap();
+    assert!(matches!(joined.bytes, ObjectBytes::Manifests(_)));
+    node.put_object("parts", &joined, Consistency::LocalQuorum, Precondition::None)
+        .await
+        .unwrap();
+    drop((joined, admission));
+    versions.push(("GET /photos/parts".to_owned(), part.repeat(20).into()));
+    run(node, "create").await;
+    wait_for_finalization(node).await;
+    let listing = node.s3("GET /photos?versions", &[], "").await.body;
+    for (operation, is_corrupt) in [("restore?namespace=photos", false), ("restore?lost=true", true)] {
+        for node in cluster.nodes() {
+            let chunks = &node.disk.chunks;
+            if is_corrupt {
+                chunks.ids().iter().for_each(|id| chunks.corrupt(id));
+            } else {
+                chunks.clear();
+            }
+        }
+        assert_eq!(
+            run(node, &format!("{operation}&dry_run=true")).await,
+            json!({"repaired": 4})
+        );
+        assert_eq!(run(node, operation).await, json!({"repaired": 4}));
+        for (read, bytes) in &versions {
+            assert!(cluster[2].s3(read, &[], "").await.body == *bytes, "{read}");
+        }
+        assert_eq!(node.s3("GET /photos?versions", &[], "").await.body, listing);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_cold_object_is_repaired_although_it_is_cached() {
+    let target = tempdir().unwrap();
+    let cold = Arc::<MemoryCold>::default();
+    let tier = ColdTier::new(Arc::<MemoryCold>::clone(&cold));
+    let cluster = one_node(&target, WRITER)
+        .tables("[storage]\npack_after_ms = 200\npack_interval_ms = 100")
+        .ports(move |_, ports| NodePorts {
+            cold: Some(tier.clone()),
+            ..ports
+        });
+    let cluster = cluster.start_with_bucket().await;
+    let node = &cluster[0];
+    let class = [("x-amz-storage-class", "GLACIER_IR")];
+    node.s3("PUT /photos/k", &class, &content("cold", 200_000))
+        .await
+        .expect(200);
+    run(node, "create").await;
+    until(async || node.disk.chunks.ids().is_empty()).await;
+    assert!(has_object(node, "k", "cold").await);
+    cold.objects().retain(|_, object| object.len() < 100_000);
+    assert_eq!(
+        run(node, "restore?namespace=photos").await,
+        json!({"repaired": 1})
+    );
+    until(async || node.disk.chunks.ids().is_empty()).await;
+    assert_eq!(
+        run(node, "restore?namespace=photos").await,
+        json!({"unchanged": 1})
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn live_data_is_replaced_only_on_request() {
+    let target = tempdir().unwrap();
+    let cluster = one_node(&target, WRITER).start_with_bucket().await;
+    let node = &cluster[0];
+    put(node, "archived", "a").await;
+    node.write("PUT /v1/data/shop/registers/k", "v").await;
+    node.write("PUT /v1/data/other/registers/unrelated", "v").await;
+    run(node, "create").await;
+    put(node, "newer", "b").await;
+    for operation in [
+        "namespace=photos",
+        "namespace=photos&at=end",
+        "namespace=shop&into=other",
+    ] {
+        assert_fails(node, &format!("restore?{operation}"), "would delete or overwrite").await;
+    }
+    assert!(has_object(node, "newer", "b").await);
+    assert_eq!(node.rows("other").await["register/unrelated/"], "v");
+
+    node.write("PUT /v1/data/other", r#"{"quota_records": 5}"#).await;
+    let job = finish(node, "restore?namespace=shop&into=other&force=true").await;
+    assert_eq!(job["rows"], json!({"deleted": 1, "written": 1, "warning": 1}));
+    assert!(
+        job["examples"].to_string().contains("not restored: quota"),
+        "{job}"
+    );
+
+    wait_for_finalization(node).await;
+    node.disk.chunks.clear();
+    let job = finish(node, "restore?lost=true").await;
+    assert_eq!(job["state"], "failed");
+    assert!(
+        job["missing"][0].as_str().unwrap().contains("photos/newer"),
+        "{job}"
+    );
+    assert!(has_object(node, "archived", "a").await);
+    cluster.stop().await;
+}
+
+/// Missing blobs must fail a restore (`restic/restic#3166`), but must not stop it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn incomplete_restore_restores_the_rest_and_lists_the_missing_objects() {
+    let target = tempdir().unwrap();
+    let source = one_node(&target, WRITER).start_with_bucket().await;
+    put(&source[0], "damaged", "a").await;
+    run(&source[0], "create").await;
+    let damaged = large_files(&target).remove(0);
+    put(&source[0], "intact", "b").await;
+    source[0]
+        .s3("PUT /photos/sealed", KMS, "secret")
+        .await
+        .expect(200);
+    run(&source[0], "create").await;
+    source.stop().await;
+    fs::remove_file(damaged).unwrap();
+
+    // This cluster has another auth.key, so it cannot use the KMS key.
+    let clone = one_node(&target, READER).start().await;
+    let node = &clone[0];
+    for (option, status) in [("dry_run=true", 404), ("force=false", 503), ("force=true", 404)] {
+        let job = finish(node, &format!("restore?all=true&{option}")).await;
+        assert_eq!(job["state"], "failed");
+        let missing = job["missing"].as_array().unwrap().iter();
+        let names: Vec<_> = missing
+            .filter_map(|entry| entry.as_str()?.split(':').next())
+            .collect();
+        assert_eq!(names, ["object photos/damaged", "object photos/sealed"], "{job}");
+        node.request("GET /v1/data/shop/registers/k", &[], "")
+            .await
+            .expect(status);
+    }
+    assert!(has_object(node, "intact", "b").await);
+    clone.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_snapshot_affects_only_its_partition() {
+    let target = tempdir().unwrap();
+    let source = one_node(&target, WRITER).start().await;
+    let keys: Vec<String> = (0..16).map(|number| format!("k{number}")).collect();
+    for key in &keys {
+        source[0]
+            .write(&format!("PUT /v1/data/shop/registers/{key}"), "archived")
+            .await;
+    }
+    for operation in ["create", "create?snapshot=true"] {
+        run(&source[0], operation).await;
+    }
+    source.stop().await;
+
+    let builder = one_node(&target, READER);
+    let opened = Target::open(&builder.config().backups[0].target).await.unwrap();
+    let clone = builder.start().await;
+    let node = &clone[0];
+    let mut partitions = keys.iter().map(|key| node.partition_of("shop", key));
+    let damaged = partitions
+        .find(|partition| *partition != SYSTEM_PARTITION)
+        .unwrap();
+    let mut snapshots = Manifest::load(&opened).await.unwrap().batches;
+    snapshots
+        .retain(|batch| matches!(batch.kind, BatchKind::Snapshot { partition, .. } if partition == damaged));
+    // An older snapshot replaces a damaged snapshot, until none is left.
+    for batch in snapshots.iter().rev() {
+        assert_eq!(
+            run(node, "restore?namespace=shop&dry_run=true").await["written"],
+            16
+        );
+        fs::remove_dir_all(target.path().join(batch::directory(batch.id))).unwrap();
+    }
+    for key in &keys {
+        node.write(&format!("PUT /v1/data/shop/registers/{key}"), "live")
+            .await;
+    }
+    assert_fails(
+        node,
+        "restore?namespace=shop&force=true",
+        &format!("partition {damaged}"),
+    )
+    .await;
+    let rows = node.rows("shop").await;
+    for key in &keys {
+        let expected = if node.partition_of("shop", key) == damaged {
+            "live"
+        } else {
+            "archived"
+        };
+        assert_eq!(rows[&format!("register/{key}/")], expected);
+    }
+    clone.stop().await;
+}

@@ -1,0 +1,207 @@
+//! Restores access keys, KMS keys and merge handlers, and reports all other system records.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::TryStreamExt as _;
+
+use crate::backup::error::BackupError;
+use crate::backup::reconcile::Reconciler;
+use crate::backup::restore::{Restore, RestoreScope};
+use crate::catalog::{kms_keys, system_records};
+use crate::model::change::ConflictPolicy;
+use crate::model::feed::{Event, Selector, Value};
+use crate::model::ids::{HandlerName, Namespace, Tenant};
+use crate::model::merge::MergeHandler;
+use crate::model::namespace::NamespaceChange;
+use crate::wire::{access_key, audit_head, merge_handler, namespace};
+
+/// Prefixes of the `_iam` records that only describe the operation of the original cluster.
+const OPERATIONAL_PREFIXES: [&str; 7] = [
+    audit_head::PREFIX,
+    "backup-job:",
+    "consumer:backup/",
+    "consumer:sink/",
+    "dns-drain/",
+    "restore",
+    "site:",
+];
+
+impl Restore<'_> {
+    /// Warns about each kind of `_iam` record that is not restored, including unknown kinds.
+    pub(super) async fn report_omitted_records(&self) -> Result<(), BackupError> {
+        let mut counts = BTreeMap::<String, u64>::new();
+        let mut pages = self.system_reconciler().wanted_pages();
+        while let Some(page) = pages.try_next().await? {
+            for event in page {
+                let key = event.row.record.key.as_str();
+                let is_operational = OPERATIONAL_PREFIXES.iter().any(|prefix| key.starts_with(prefix));
+                if !is_operational && !access_key::is_key(&event.row.record) {
+                    let kind = key.split([':', '/']).next().unwrap_or(key);
+                    *counts.entry(kind.to_owned()).or_default() += 1;
+                }
+            }
+        }
+        for (kind, count) in counts {
+            let kind = match kind.as_str() {
+                "consumer" => "named consumers",
+                "dead-letter" => "dead letters",
+                "erased" => "erasure receipts",
+                "erasing" => "unfinished erasures",
+                other => other,
+            };
+            self.progress.warn(&format!(
+                "the records of {kind} are not restored ({count} in the backup)"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the access keys to restore, after checking that this cluster can verify them.
+    pub(super) async fn access_keys(&self) -> Result<Vec<Event>, BackupError> {
+        if self.request.scope
+            != (RestoreScope::Cluster {
+                skip_access_keys: false,
+            })
+        {
+            return Ok(Vec::new());
+        }
+        let (mut keys, mut pages) = (Vec::new(), self.system_reconciler().wanted_pages());
+        while let Some(page) = pages.try_next().await? {
+            keys.extend(
+                page.into_iter()
+                    .filter(|event| access_key::is_key(&event.row.record)),
+            );
+        }
+        for key in &keys {
+            let (Some(id), Some(Value::Register(versions))) =
+                (access_key::id_of(&key.row.record), &key.value)
+            else {
+                continue;
+            };
+            let auth_key = self.backups.access.rules.auth_key.as_ref();
+            if !auth_key.is_some_and(|auth_key| {
+                versions
+                    .iter()
+                    .any(|(_, content)| auth_key.verify(id, &content.payload).is_ok())
+            }) {
+                return Err(BackupError::Rejected(format!(
+                    "access key {id} in the backup was signed with another auth.key, so nothing was changed: \
+                     install the original cluster's auth.key on all nodes, or pass --skip-access-keys"
+                )));
+            }
+        }
+        Ok(keys)
+    }
+
+    pub(super) fn system_reconciler(&self) -> Reconciler<'_> {
+        let source = Selector {
+            namespace: Namespace::iam(),
+            prefix: String::new(),
+            record_type: None,
+        };
+        Reconciler {
+            restore: self,
+            source,
+            destination: Namespace::iam(),
+        }
+    }
+
+    /// Restores the missing KMS keys of the restored tenants. Keys are never copied to another
+    /// tenant, because their owner could not destroy the copies.
+    pub(super) async fn restore_kms_keys(&self, reconcilers: &[Reconciler<'_>]) -> Result<(), BackupError> {
+        let tenants = reconcilers.iter();
+        let tenants = tenants.map(|one| (one.source.namespace.tenant(), one.destination.tenant()));
+        let mut tenants: BTreeSet<_> = tenants.collect();
+        if self.request.is_whole_cluster() {
+            // A tenant may have keys but only placed buckets, which are in another backup.
+            let all = self
+                .image
+                .run(|image| Ok(kms_keys::tenants(&image.store)?))
+                .await?;
+            tenants.extend(all.into_iter().map(|tenant| (tenant, tenant)));
+        }
+        let live = &self.backups.kms_keys;
+        for (from, to) in tenants {
+            let prefix = self.settings.kms_prefix(from);
+            let keys = self
+                .image
+                .run(move |image| Ok(kms_keys::list(&image.store, &prefix)?))
+                .await?;
+            let mut usable = keys.iter().filter(|key| key.secret.is_some());
+            if let Some(key) = usable.find(|key| from != to || live.reveal(from, key, |_| ()).is_err()) {
+                let warning = format!(
+                    "objects that use KMS key {} can be read only in their original tenant and with the original auth.key",
+                    key.name
+                );
+                self.progress.warn(&warning);
+            }
+            if from == to && !keys.is_empty() && !self.request.is_dry_run {
+                live.import(to, keys, &self.backups.admitter.admit_unlimited()?)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores the merge handlers of all tenants.
+    pub(super) async fn restore_handlers(&self) -> Result<(), BackupError> {
+        let listing = self
+            .image
+            .run(|image| Ok(system_records::record_ids(&image.store, &Namespace::system())?));
+        for record in listing.await? {
+            if let Some(name) = merge_handler::name_of(&record) {
+                let tenant = namespace::namespace_of(&record).and_then(|owner| owner.tenant());
+                self.copy_handler(name, tenant, tenant).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores the merge handler that `change` needs. Keeps a live handler with the same name,
+    /// because other namespaces may use it.
+    pub(super) async fn provide_handler(
+        &self,
+        reconciler: &Reconciler<'_>,
+        change: &mut NamespaceChange,
+    ) -> Result<(), BackupError> {
+        let Some(&MergeHandler::Module(name)) = change.merge_handler.as_deref() else {
+            return Ok(());
+        };
+        let (source, destination) = (&reconciler.source.namespace, &reconciler.destination);
+        let live = self.backups.merge_handlers.list(destination.tenant()).await?;
+        if live.iter().all(|stored| stored.name != name)
+            && !self
+                .copy_handler(name, source.tenant(), destination.tenant())
+                .await?
+        {
+            (change.conflict_policy, change.merge_handler) = (Some(ConflictPolicy::Siblings), None);
+            let warning = format!("handler {name} is missing, so {destination} has the siblings policy");
+            self.progress.warn(&warning);
+        }
+        Ok(())
+    }
+
+    /// Copies a merge handler from the backup. Returns `false` if the backup does not contain it.
+    async fn copy_handler(
+        &self,
+        name: HandlerName,
+        from: Option<Tenant>,
+        to: Option<Tenant>,
+    ) -> Result<bool, BackupError> {
+        let record = merge_handler::record_of(&self.settings.handler_prefix(from), name);
+        let reading = self
+            .image
+            .run(move |image| Ok(system_records::newest_payload(&image.store, &record)?));
+        let Some(module) = reading.await? else {
+            return Ok(false);
+        };
+        if !self.request.is_dry_run {
+            let (handlers, admission) = (
+                &self.backups.merge_handlers,
+                self.backups.admitter.admit_unlimited()?,
+            );
+            handlers.write(to, name, Some(module), &admission).await?;
+        }
+        Ok(true)
+    }
+}

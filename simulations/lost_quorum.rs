@@ -116,7 +116,10 @@ impl Disaster {
 
     fn command(&self) -> Request<Body> {
         let lost: Vec<&str> = self.lost.iter().map(|site| site.node.as_str()).collect();
-        let target = format!("/v1/cluster/nodes/recover?lost={}&confirm=true", lost.join(","));
+        let target = format!(
+            "/v1/cluster/nodes/recover?lost={}&confirm=true&force=true",
+            lost.join(",")
+        );
         let request = Request::post(target).body(Body::empty());
         request.expect("node names need no escaping")
     }

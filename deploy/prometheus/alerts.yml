@@ -260,6 +260,38 @@ groups:
           summary: "{{ $value }} packs in {{ $labels.region }} are unreadable and have not been recovered from another region"
           runbook_url: docs/operations/alerts.md#atollpackslost
 
+      - alert: AtollDataLost
+        expr: max by (region) (atoll_durability_state) >= 4
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Data in {{ $labels.region }} is lost or on no reachable node"
+          runbook_url: docs/operations/alerts.md#atolldatalost
+
+      - alert: AtollDataAtRisk
+        expr: max by (region, kind) (atoll_durability_state == 3)
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "One more failure can lose {{ $labels.kind }} in {{ $labels.region }}"
+          runbook_url: docs/operations/alerts.md#atolldataatrisk
+
+      - alert: AtollRedundancyReduced
+        expr: max by (region) (atoll_durability_state > 0 < 3)
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "The redundancy of data in {{ $labels.region }} is reduced or unknown"
+          runbook_url: docs/operations/alerts.md#atollredundancyreduced
+
+      - alert: AtollComponentWarning
+        expr: max by (region, node, subject) (atoll_health_conditions{severity="warning"}) > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.node }} reports a problem with {{ $labels.subject }}"
+          runbook_url: docs/operations/alerts.md#atollcomponentwarning
+
       - alert: AtollObjectDiskFailed
         expr: atoll_object_disk_failed > 0
         for: 2m

@@ -3,6 +3,47 @@ rule_files: [alerts.yml]
 evaluation_interval: 5s
 
 tests:
+  - name: durability
+    interval: 1m
+    input_series:
+      - series: 'atoll_durability_state{region="us-east", kind="rows"}'
+        values: 1+0x70
+      - series: 'atoll_durability_state{region="us-east", kind="shards"}'
+        values: 3+0x70
+      - series: 'atoll_durability_state{region="us-east", kind="chunks"}'
+        values: 5+0x70
+      - series: 'atoll_health_conditions{region="us-east", node="us-east-1", subject="disks", severity="warning"}'
+        values: 1+0x70
+    alert_rule_test:
+      - eval_time: 61m
+        alertname: AtollDataLost
+        exp_alerts:
+          - exp_labels: {severity: page, region: us-east}
+            exp_annotations:
+              summary: Data in us-east is lost or on no reachable node
+              runbook_url: docs/operations/alerts.md#atolldatalost
+      - eval_time: 61m
+        alertname: AtollDataAtRisk
+        exp_alerts:
+          - exp_labels: {severity: page, region: us-east, kind: shards}
+            exp_annotations:
+              summary: One more failure can lose shards in us-east
+              runbook_url: docs/operations/alerts.md#atolldataatrisk
+      - eval_time: 61m
+        alertname: AtollRedundancyReduced
+        exp_alerts:
+          - exp_labels: {severity: ticket, region: us-east}
+            exp_annotations:
+              summary: The redundancy of data in us-east is reduced or unknown
+              runbook_url: docs/operations/alerts.md#atollredundancyreduced
+      - eval_time: 61m
+        alertname: AtollComponentWarning
+        exp_alerts:
+          - exp_labels: {severity: ticket, region: us-east, node: us-east-1, subject: disks}
+            exp_annotations:
+              summary: us-east-1 reports a problem with disks
+              runbook_url: docs/operations/alerts.md#atollcomponentwarning
+
   - interval: 5s
     input_series:
       # Goes down at 10 s and recovers at 50 s.

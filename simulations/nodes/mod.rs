@@ -445,7 +445,9 @@ impl NodeOperator {
     /// Sends a membership command for `site` to `endpoint`, which may be the same node.
     fn command(&self, world: &World, endpoint: Site, site: Site, verb: &'static str) {
         let option = match verb {
-            "remove" if self.dice.percent(FEWER_REPLICAS_PERCENT) => "?fewer_replicas=true",
+            "remove" if self.dice.percent(FEWER_REPLICAS_PERCENT) => "?force=true&fewer_replicas=true",
+            // Consensus must stay correct even if an operator overrides the durability check.
+            "remove" | "drain" => "?force=true",
             _ => "",
         };
         let request = Request::post(format!("/v1/cluster/nodes/{}/{verb}{option}", site.node))

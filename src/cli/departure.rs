@@ -9,7 +9,7 @@ use crate::api::v1::cluster::departures::RegionDetail;
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
-use crate::cli::text;
+use crate::cli::{durability, text};
 use crate::model::ids::RegionId;
 
 /// Interval between progress checks.
@@ -55,6 +55,9 @@ pub(crate) struct EvictArgs {
     /// Evict the region even if it is reachable, or if a majority of regions is not
     #[arg(long)]
     force: bool,
+    /// Evict the region even if it may have the only copy of some objects; implied by --force
+    #[arg(long)]
+    abandon_objects: bool,
 }
 
 pub(crate) async fn decommission(args: DecommissionArgs, context: &mut Context) -> Result<Outcome, CliError> {
@@ -87,11 +90,17 @@ pub(crate) async fn decommission(args: DecommissionArgs, context: &mut Context) 
 }
 
 pub(crate) async fn evict(args: EvictArgs, context: &mut Context) -> Result<Outcome, CliError> {
-    let client = context.connection.client()?;
+    let client = durability::survey_client(context)?;
     let DepartureArgs {
         region, successor, ..
     } = args.departure;
-    let flags: &[&str] = if args.force { &["force"] } else { &[] };
+    let flags: &[&str] = if args.force {
+        &["force"]
+    } else if args.abandon_objects {
+        &["abandon_objects"]
+    } else {
+        &[]
+    };
     let dry_run = [flags, &["dry_run"]].concat();
     let (_, detail) = client.change_region(region, "evict", successor, &dry_run).await?;
     if detail.state != "evicting" {

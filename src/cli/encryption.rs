@@ -10,7 +10,7 @@ use crate::api::v1::cluster::encryption::NodeEncryption;
 use crate::cli::client::{Client, WithRawJson};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::survey::{self, RegionInfo, SurveyResult};
 use crate::cli::text;
 use crate::node::add_root_key;
@@ -26,7 +26,7 @@ pub(crate) enum EncryptionCommand {
     Status(SurveyArgs),
     /// Wrap each node's data key with the current version of its root key
     #[command(
-        after_help = "Nodes also do this every minute. No data is rewritten. Keep the old version of the root key until this command has succeeded for all nodes."
+        after_help = "Nodes also do this every minute. No data is rewritten. Keep the old version of the root key until this command has succeeded. The exit code is 0 only if it has reached every node of the cluster."
     )]
     Rewrap {
         #[command(flatten)]
@@ -84,7 +84,33 @@ pub(crate) async fn run(command: EncryptionCommand, context: &mut Context) -> Re
         node.root_key.is_some() && node.error.is_none() && (rewrap.is_some() || node.unencrypted_bytes == 0)
     };
     let is_done = |report: &Report| report.result.as_ref().is_ok_and(|(_, node)| is_done(node));
+    if rewrap.is_some() && reports.iter().all(is_done) {
+        let skipped = skipped_nodes(&nodes[0].client, &reports).await?;
+        if !skipped.is_empty() {
+            note(&format!(
+                "keep the old root key, because these nodes may still need it: {}\nPass --config to include all nodes.",
+                text::escape(&skipped.join(", "))
+            ));
+            return Ok(Outcome::Negative);
+        }
+    }
     Ok(Outcome::from(reports.iter().all(is_done)))
+}
+
+/// Returns the nodes of the cluster that have no report.
+async fn skipped_nodes(client: &Client, reports: &[Report]) -> Result<Vec<String>, CliError> {
+    let mut skipped: Vec<String> = client
+        .upgrade()
+        .await?
+        .1
+        .nodes
+        .into_iter()
+        .map(|node| node.node)
+        .collect();
+    for (_, done) in reports.iter().flat_map(|report| &report.result) {
+        skipped.retain(|node| *node != done.node);
+    }
+    Ok(skipped)
 }
 
 fn format_report(report: &Report) -> String {

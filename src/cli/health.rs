@@ -56,6 +56,7 @@ fn line(probe: Probe, passes: bool, health: &Health) -> String {
         (Probe::Live, _) => return "live".to_owned(),
         (Probe::Ready, true) => "ready",
         (Probe::Ready, false) => "not ready",
+        (Probe::Durability, _) => "redundancy",
         (Probe::Region, true) => "the region is serving",
         (Probe::Region, false) => "the region should not receive traffic",
     };

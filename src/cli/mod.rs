@@ -35,6 +35,7 @@ mod consumer;
 mod departure;
 mod digest;
 mod dns;
+mod durability;
 mod erase;
 mod export;
 mod handler;

@@ -8,9 +8,13 @@ use comfy_table::{Cell, presets};
 use crate::api::v1::cluster::nodes::{Nodes, RegionGroup, RegionNode};
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
+use crate::cli::durability::{self, CheckArgs};
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::recover::{self, RecoverArgs};
 use crate::cli::text;
+use crate::health::durability::DataDurability;
+use crate::model::durability::DurabilityState;
+use crate::model::health::Subject;
 use crate::model::ids::NodeId;
 
 /// Interval between progress checks during a membership change.
@@ -21,20 +25,28 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum NodeCommand {
     /// List the region's nodes with their replica, voter and leader counts, and its Raft groups
     List,
+    /// Report whether nodes or disks can be stopped or destroyed safely
+    Check(CheckArgs),
     /// Add a node listed in regions.toml to the region, or reactivate a drained node
     #[command(
-        after_help = "The node must be running and listed in every node's regions.toml. It first receives replicas of its partitions.
+        after_help = "The node must be running and listed in every node's regions.toml. The command waits until the node has its partitions, chunks and shards. The exit code is 1 if object data is still at risk afterward.
 Example: add a second node to a single-node region
   atoll node add us-east-2 --endpoint http://127.0.0.1:8101"
     )]
     Add(ChangeArgs),
     /// Move leadership off a node before maintenance; it remains a voter only if there are too few
     /// other nodes
-    Drain(ChangeArgs),
+    Drain {
+        #[command(flatten)]
+        change: ChangeArgs,
+        /// Drain the node even if the region depends on its data
+        #[arg(long)]
+        force: bool,
+    },
     /// Remove a node from the region, whether or not it is running
     #[command(
-        after_help = "Afterwards, the node can be stopped and deleted from regions.toml. To replace a node's \
-         disk, remove the node, empty its data directory, start it and add it again."
+        after_help = "Waits until the other nodes have rebuilt the node's data. Afterward, stop the node and delete \
+         it from regions.toml. Run `atoll node check destroy` before you erase its disks."
     )]
     Remove {
         #[command(flatten)]
@@ -42,6 +54,9 @@ Example: add a second node to a single-node region
         /// Remove the node even if this leaves partitions under-replicated
         #[arg(long)]
         fewer_replicas: bool,
+        /// Remove the node even if this endangers or loses data
+        #[arg(long)]
+        force: bool,
     },
     /// Restore service after the permanent loss of a quorum; can lose acknowledged writes
     Recover(RecoverArgs),
@@ -60,31 +75,74 @@ pub(crate) struct ChangeArgs {
 /// Runs `node`.
 pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<Outcome, CliError> {
     let client = context.connection.client()?;
+    let mut outcome = Outcome::Success;
     match command {
-        NodeCommand::List => {}
+        NodeCommand::List => {
+            // Settled partitions do not imply that the object data has arrived.
+            if let Ok(region) = client.durability().await
+                && let Some(work) = durability::remaining_work(&region.durability)
+            {
+                note(&work);
+            }
+        }
+        NodeCommand::Check(args) => return durability::check(args, context).await,
         NodeCommand::Recover(args) => return recover::run(args, context).await,
         NodeCommand::Add(change) => {
-            client.change_node(change.node, "add", false).await?;
             let is_added = |node: &RegionNode| node.state == "active";
-            wait(&client, &change, |node| node.is_some_and(is_added)).await?;
+            let data = apply(context, &change, "add", &[], |node| node.is_some_and(is_added)).await?;
+            let is_at_risk = |data: &DataDurability| {
+                matches!(data.kind, Subject::Chunks | Subject::Shards)
+                    && data.state == DurabilityState::AtRisk
+            };
+            outcome = Outcome::from(!data.iter().any(is_at_risk));
         }
-        NodeCommand::Drain(change) => {
-            client.change_node(change.node, "drain", false).await?;
+        NodeCommand::Drain { change, force } => {
             let is_drained = |node: &RegionNode| node.state == "drained" && node.leads == 0;
-            wait(&client, &change, |node| node.is_some_and(is_drained)).await?;
+            let flags = force.then_some("force");
+            apply(context, &change, "drain", flags.as_slice(), |node| {
+                node.is_some_and(is_drained)
+            })
+            .await?;
         }
         NodeCommand::Remove {
             change,
             fewer_replicas,
+            force,
         } => {
-            client.change_node(change.node, "remove", fewer_replicas).await?;
             let is_removed = |node: &RegionNode| node.state == "not_added" && node.copies == 0;
-            wait(&client, &change, |node| node.is_none_or(is_removed)).await?;
+            let flags = [
+                fewer_replicas.then_some("fewer_replicas"),
+                force.then_some("force"),
+            ];
+            let flags: Vec<&str> = flags.into_iter().flatten().collect();
+            apply(context, &change, "remove", &flags, |node| {
+                node.is_none_or(is_removed)
+            })
+            .await?;
         }
     }
     let (raw, nodes) = client.nodes().await?;
     context.show(&raw, &table(&nodes))?;
-    Ok(Outcome::Success)
+    Ok(outcome)
+}
+
+/// Commits a membership change, and waits for the partitions and then for the object data. Returns
+/// the resulting redundancy, or nothing with `--no-wait`.
+async fn apply(
+    context: &Context,
+    change: &ChangeArgs,
+    action: &str,
+    flags: &[&str],
+    is_done: impl Fn(Option<&RegionNode>) -> bool,
+) -> Result<Vec<DataDurability>, CliError> {
+    let client = durability::survey_client(context)?;
+    durability::with_spinner(client.change_node(change.node, action, flags)).await?;
+    if change.no_wait {
+        note("the data moves in the background: run `atoll node check` before you stop any node");
+        return Ok(Vec::new());
+    }
+    wait(&context.connection.client()?, change, is_done).await?;
+    Ok(durability::wait_until_rebuilt(context).await?.data)
 }
 
 /// Waits until a membership change has completed for the node and for all partitions. Prints
@@ -94,9 +152,6 @@ async fn wait(
     change: &ChangeArgs,
     is_done: impl Fn(Option<&RegionNode>) -> bool,
 ) -> Result<(), CliError> {
-    if change.no_wait {
-        return Ok(());
-    }
     let (name, mut last_reported) = (change.node.as_str(), None);
     loop {
         let (_, nodes) = client.nodes().await?;

@@ -1,7 +1,6 @@
 //! `atoll node recover`: restores service in a region that has permanently lost a Raft quorum.
 
 use std::io::{self, IsTerminal as _};
-use std::time::Duration;
 
 use clap::Args;
 use comfy_table::{Cell, presets};
@@ -9,13 +8,11 @@ use comfy_table::{Cell, presets};
 use crate::api::v1::cluster::recovery::{RecoveredGroup, Recovery};
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
+use crate::cli::durability;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::nodes::POLL_INTERVAL;
 use crate::cli::text;
 use crate::model::ids::NodeId;
-
-/// Client-side timeout for each request. Covers all steps of a recovery on slow disks.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Arguments of `node recover`.
 #[derive(Debug, Args)]
@@ -27,6 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 Example:
   atoll node recover us-east-2 us-east-3 --dry-run --endpoint http://127.0.0.1:8101"
 )]
+#[allow(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 pub(crate) struct RecoverArgs {
     /// Names of all lost nodes
     #[arg(required = true, value_name = "NODE")]
@@ -37,6 +35,9 @@ pub(crate) struct RecoverArgs {
     /// Execute the plan without a confirmation prompt
     #[arg(long)]
     yes: bool,
+    /// Proceed even if the lost nodes may have the only copy of objects or partitions
+    #[arg(long)]
+    force: bool,
     /// Return once the groups are rebuilt, without waiting for their replicas
     #[arg(long)]
     no_wait: bool,
@@ -44,9 +45,8 @@ pub(crate) struct RecoverArgs {
 
 /// Runs `node recover`.
 pub(crate) async fn run(args: RecoverArgs, context: &mut Context) -> Result<Outcome, CliError> {
-    let endpoint = context.connection.nodes().swap_remove(0);
-    let client = Client::with_timeout(endpoint, &context.connection.options, REQUEST_TIMEOUT)?;
-    let (raw, plan) = client.recover_nodes(&args.lost, false).await?;
+    let client = durability::survey_client(context)?;
+    let (raw, plan) = client.recover_nodes(&args.lost, &[]).await?;
     if args.dry_run {
         context.show(&raw, &describe(&plan))?;
         return Ok(Outcome::Success);
@@ -60,9 +60,15 @@ pub(crate) async fn run(args: RecoverArgs, context: &mut Context) -> Result<Outc
     if !args.yes {
         confirm(&plan.region)?;
     }
-    let (raw, executed) = client.recover_nodes(&args.lost, true).await?;
+    let flags: &[&str] = if args.force {
+        &["confirm", "force"]
+    } else {
+        &["confirm"]
+    };
+    let (raw, executed) = client.recover_nodes(&args.lost, flags).await?;
     if !args.no_wait {
         wait(&client, &executed).await?;
+        durability::wait_until_rebuilt(context).await?;
     }
     let placed: usize = executed.placements.values().map(|plan| plan.groups.len()).sum();
     let summary = format!(

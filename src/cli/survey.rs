@@ -24,8 +24,8 @@ use crate::model::placement::PlacementError;
 
 /// A node to query, with an HTTP client that is reused for repeated queries.
 pub(crate) struct SurveyTarget {
-    endpoint: Endpoint,
-    client: Client,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) client: Client,
 }
 
 /// Response or error from one node.

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::departure_survey::DepartureSurvey;
+use crate::coordinator::durability::Surveyor;
 use crate::coordinator::execution::POLL_INTERVAL;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::handovers::Handovers;
@@ -72,6 +73,7 @@ pub(crate) struct Departures {
     pub(crate) handovers: Arc<Handovers>,
     pub(crate) executor: Arc<Executor>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
+    pub(crate) surveyor: Arc<Surveyor>,
 }
 
 /// For each departure that this node drives, the reason why its current step has not finished.
@@ -473,6 +475,21 @@ impl DepartureWorker {
         departures.hand_over(list.successor(local), activity).await?;
         list.require_no_placements(local)?;
         self.wait_for_chunks(list, activity).await?;
+        // The scan lists only the chunks on reachable nodes.
+        let unavailable = departures
+            .surveyor
+            .survey(None)
+            .await?
+            .0
+            .findings
+            .unavailable_chunks();
+        if unavailable > 0 {
+            self.chunks = ChunkScan::default();
+            return Err(RegionError::unavailable(format!(
+                "only unreachable nodes may have {unavailable} object chunks: start the nodes, or \
+                 delete the objects that `atoll status` names"
+            )));
+        }
         departures.commit(list, list.seal(local)?).await
     }
 

@@ -288,6 +288,22 @@ impl KmsKeys {
         Ok(keys)
     }
 
+    /// Returns a key that the current `auth.key` can decrypt and `next` cannot.
+    pub(crate) async fn find_lost_with(&self, next: &AuthKey) -> Result<Option<KmsKeyName>, RegionError> {
+        for tenant in self.database.run(kms_keys::tenants).await?? {
+            for key in self.list(tenant, None).await? {
+                let Some(sealed) = &key.secret else { continue };
+                let is_kept = next
+                    .reveal(identity(tenant, key.name, key.id), sealed, |_| ())
+                    .is_some();
+                if !is_kept && self.reveal(tenant, &key, |_| ()).is_ok() {
+                    return Ok(Some(key.name));
+                }
+            }
+        }
+        Ok(None)
+    }
+
     /// Encrypts the keys of all tenants with the newest version of `auth.key`, and returns their
     /// number.
     pub(crate) async fn reseal(&self, admission: &Admission) -> Result<usize, RegionError> {

@@ -30,6 +30,7 @@ pub(crate) mod consistency;
 pub(crate) mod departure_survey;
 pub(crate) mod departures;
 pub(crate) mod dropped_data;
+pub(crate) mod durability;
 pub(crate) mod elections;
 pub mod encryption;
 pub(crate) mod escrow;

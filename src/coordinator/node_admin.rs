@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 
 use crate::catalog::scope::EngineScope;
 use crate::coordinator::configuration::{Configuration, ConfigurationView};
+use crate::coordinator::durability::Surveyor;
 use crate::coordinator::encryption::EncryptionAdmin;
 use crate::model::consensus::lost_quorum::{RecoverError, RecoveryPlan};
 use crate::model::consensus::{ChangeNodeError, NodeChange};
@@ -45,6 +46,7 @@ pub(crate) struct NodeAdmin {
     pub(crate) encryption: Option<Arc<dyn EncryptionAdmin>>,
     pub(crate) scope: EngineScope,
     pub(crate) packs: Arc<PackReader>,
+    pub(crate) surveyor: Arc<Surveyor>,
     /// Empty in a placement engine.
     pub(crate) engines: Arc<Counterparts<NodeAdmin>>,
 }

@@ -13,6 +13,7 @@ use crate::coordinator::admitter::Admitter;
 use crate::coordinator::agreement::Agreement;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::departure_survey::DepartureSurvey;
+use crate::coordinator::durability::Inventory;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::inspector::Inspector;
 use crate::coordinator::local_chunks::LocalChunks;
@@ -47,6 +48,7 @@ pub(crate) struct PeerHandler {
     pub(crate) departure_survey: Arc<DepartureSurvey>,
     pub(crate) executor: Arc<Executor>,
     pub(crate) inspector: Arc<Inspector>,
+    pub(crate) inventory: Arc<Inventory>,
     pub(crate) local_chunks: Arc<LocalChunks>,
     pub(crate) region_log: Arc<RegionLog>,
     pub(crate) rollback_survey: Arc<RollbackSurvey>,
@@ -207,6 +209,13 @@ impl PeerRequestHandler for PeerHandler {
                 return Err(DecodeError::new("a pack request", "it is from another region"));
             }
             PeerRequest::Packs(request) => Box::pin(self.local_chunks.packs.region.handle(*request)).await,
+            PeerRequest::Durability(_) if from.region != self.identity.region => {
+                return Err(DecodeError::new(
+                    "a durability request",
+                    "it is from another region",
+                ));
+            }
+            PeerRequest::Durability(request) => Box::pin(self.inventory.handle(request)).await,
             PeerRequest::Chunks(request) => self.local_chunks.handle_chunk_request(&from, request).await,
         })
     }

@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::health::conditions::Conditions;
+use crate::health::durability::{DurabilityCache, DurabilityReport};
 use crate::health::monitor::{HealthMonitor, HealthReport};
 use crate::health::overview::{Leaderless, RegionOverview, join_node_names, overview};
 use crate::health::scrub::ScrubState;
 use crate::health::status::StatusReporter;
-use crate::model::health::{HealthInputs, RegionState};
+use crate::model::health::{Condition, HealthInputs, RegionState, Severity};
 use crate::model::placement::PlacementName;
 use crate::model::region_list::MemberState;
 use crate::model::replication::resync::ResyncProgress;
@@ -43,6 +45,8 @@ pub struct HealthChecker {
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) scrub: Arc<ScrubState>,
+    pub(crate) conditions: Arc<Conditions>,
+    pub(crate) durability: DurabilityCache,
     pub(crate) workers: Registry,
     /// Empty in a placement engine.
     pub(crate) placements: Counterparts<StatusReporter>,
@@ -72,6 +76,41 @@ impl HealthChecker {
     /// Returns the current state of the region's nodes and Raft groups.
     pub fn overview(&self) -> RegionOverview {
         overview(&self.identity, &self.groups, &self.nodes, self.clock.tick())
+    }
+
+    /// Returns the redundancy of the region's data as of the latest surveys.
+    pub(crate) fn durability_report(&self) -> DurabilityReport {
+        DurabilityReport::new(self)
+    }
+
+    /// Returns the conditions of this engine, including the findings of the latest survey.
+    pub(super) fn engine_conditions(&self) -> Vec<Condition> {
+        let survey = self.durability.survey();
+        let surveyed = survey
+            .iter()
+            .flat_map(|survey| survey.result.findings.conditions());
+        surveyed.chain(self.conditions.all()).collect()
+    }
+
+    /// Returns the conditions of this engine and of the placement engines on this node.
+    pub fn all_conditions(&self) -> Vec<Condition> {
+        let mut conditions = self.engine_conditions();
+        for (name, engine) in self.placements.running() {
+            let placed = engine.checker.engine_conditions().into_iter();
+            conditions.extend(placed.map(|condition| condition.in_placement(Some(name))));
+        }
+        conditions
+    }
+
+    /// Returns whether a rolling restart may proceed to the next node. The oldest nodes never wait,
+    /// so that a region that restarts as a whole serves requests during a long repair.
+    pub(crate) fn is_rebuilt(&self) -> bool {
+        let engines = self.placements.running();
+        let is_among_oldest = self.durability.view.lock().is_among_oldest;
+        is_among_oldest
+            || (self.durability.is_rebuilt(self.identity.node)
+                && (self.pending_placements)().is_empty()
+                && engines.iter().all(|(_, engine)| engine.checker.is_rebuilt()))
     }
 
     /// Returns the inputs for the health state machine, and the clock's offset from the cluster
@@ -110,6 +149,9 @@ impl HealthChecker {
         let takeover = peers.takeover.observe(local, peers, &self.partitions, now);
         warnings.extend(takeover.map(str::to_owned));
         warnings.extend(self.placement_warnings());
+        let conditions = self.all_conditions().into_iter();
+        let degrading = conditions.filter(|condition| condition.severity > Severity::Notice);
+        warnings.extend(degrading.map(|condition| condition.summary));
         let inputs = HealthInputs {
             is_empty,
             blockers,

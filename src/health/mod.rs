@@ -5,10 +5,12 @@
 //! The state machine makes all decisions. Requesting a report triggers a new check, so a report is
 //! never older than the request.
 //!
-//! Components report to [`monitor`] and [`scrub`]. [`checker`] samples the node, and [`status`]
-//! builds the reports.
+//! Components report to [`conditions`], [`monitor`] and [`scrub`]. [`checker`] samples the node,
+//! and [`status`] builds the reports.
 
 pub mod checker;
+pub mod conditions;
+pub(crate) mod durability;
 pub mod monitor;
 pub mod overview;
 pub(crate) mod problems;

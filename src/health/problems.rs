@@ -1,6 +1,6 @@
 //! Derives a list of problems and their remedies from a node's status.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::health::overview::NodeReachability;
@@ -93,11 +93,11 @@ const REMEDIES: &[(&str, &str)] = &[
 ];
 
 /// A condition that needs an operator's attention.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct HealthProblem {
-    summary: String,
+    pub(crate) summary: String,
     /// The action to take. Commands and options are enclosed in backticks.
-    remedy: String,
+    pub(crate) remedy: String,
 }
 
 /// Returns the health reasons, followed by the failures that a healthy region tolerates.

@@ -12,6 +12,7 @@ pub mod coverage;
 pub mod decider;
 pub mod delivery;
 pub mod digest;
+pub mod durability;
 pub mod entry;
 pub mod erasure;
 pub mod errors;

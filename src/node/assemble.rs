@@ -12,6 +12,7 @@ use crate::config::ClusterConfig;
 use crate::coordinator::configuration::{Configuration, ConfigurationView};
 use crate::coordinator::encryption::EncryptionAdmin;
 use crate::coordinator::executor::Executor;
+use crate::coordinator::kms_keys::KmsKeys;
 use crate::maintenance::reclaim;
 use crate::maintenance::watch::LagObserver;
 use crate::model::errors::RegionError;
@@ -276,6 +277,10 @@ impl Assembly {
     /// Returns the component that executes requests for records and namespaces.
     pub fn executor(&self) -> &Arc<Executor> {
         &self.coordinator.executor
+    }
+
+    pub(super) fn kms_keys(&self) -> &KmsKeys {
+        &self.coordinator.kms_keys
     }
 
     pub(crate) fn coordinator(&self) -> &Arc<Coordinator> {

@@ -29,6 +29,7 @@ use crate::model::region_list::RegionList;
 use crate::model::replication::resync::ResyncProgress;
 use crate::model::rows::{ConflictOutcome, LossReason};
 use crate::node::consumer_metrics::render_consumers;
+use crate::node::durability_metrics::render_durability;
 use crate::node::encryption::render_encryption;
 use crate::node::erasure_metrics::render_erasures;
 use crate::node::metrics_page::{Page, label};
@@ -154,6 +155,7 @@ impl NodeMetrics {
             &handles.counters,
             handles.clock.tick(),
         );
+        render_durability(&mut page, &handles.health_checker);
         render_erasures(&mut page, &handles.counters.erasures);
         render_consumers(&mut page, handles);
         render_work(&mut page, &handles.counters);

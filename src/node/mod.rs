@@ -14,6 +14,9 @@ mod consumer_metrics;
 mod departures_test;
 #[cfg(test)]
 mod drop_test;
+mod durability_metrics;
+#[cfg(test)]
+mod durability_test;
 #[cfg(test)]
 mod elections_test;
 mod encryption;

@@ -189,6 +189,12 @@ impl Node {
     /// configuration.
     pub async fn reload(&mut self, cluster: &ClusterConfig) -> Result<(), StartError> {
         let access = access_rules(cluster, &self.resources.options, self.http_address)?;
+        if let (Some(running), Some(auth_key)) = (&self.components, &access.auth_key) {
+            let lost = running.assembly.kms_keys().find_lost_with(auth_key).await;
+            if let Some(name) = with_component("the check of auth.key", lost)? {
+                return Err(StartError::AuthKeyInUse(name));
+            }
+        }
         self.reload_storage(cluster).await?;
         let deadline = tokio::time::Instant::now() + self.grace;
         self.server.close(deadline).await;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::auth::AuthKeyError;
 use crate::config::{ConfigError, HostPort};
-use crate::model::ids::{NodeId, RegionId};
+use crate::model::ids::{KmsKeyName, NodeId, RegionId};
 use crate::node::encryption::KeyError;
 use crate::ports::cold::ColdError;
 use crate::ports::error_chain;
@@ -85,6 +85,11 @@ pub enum StartError {
     },
     #[error(transparent)]
     AuthKey(#[from] AuthKeyError),
+    #[error(
+        "the new auth.key cannot decrypt KMS key {0}, so its objects would become unreadable: do not \
+         restart this node, put the removed version back, reload, and run `atoll kms reseal`"
+    )]
+    AuthKeyInUse(KmsKeyName),
     /// The node is reachable from other machines, but neither `auth.key` nor `auth.anonymous` is
     /// set up.
     #[error(

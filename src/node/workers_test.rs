@@ -75,6 +75,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("coordinator/departures", Worker, false, Nothing),
     ("coordinator/usage", Worker, false, Nothing),
     ("coordinator/dropped-data", Worker, false, Nothing),
+    ("coordinator/durability", Worker, false, Nothing),
     ("coordinator/escrow", Worker, false, Nothing),
     ("coordinator/access-keys", Worker, false, FullNode),
     ("coordinator/oidc-keys", Worker, false, FullNode),

@@ -389,6 +389,10 @@ impl Compactor {
 }
 
 impl Worker for Compactor {
+    async fn notified(&mut self) {
+        self.writer.region.stats.repair_needed.notified().await;
+    }
+
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let (region, started) = (&self.writer.region, Instant::now());
         let has_worked =

@@ -131,6 +131,10 @@ impl RegionLayout {
         })
     }
 
+    pub(super) fn is_leaving(&self, node: NodeId) -> bool {
+        self.leaving.contains(&node)
+    }
+
     /// Classifies a shard. `state` is `None` if the holder did not respond.
     pub(super) fn health(&self, holder: NodeId, state: Option<ShardState>) -> ShardHealth {
         let is_listed = self.tiers[0].nodes.iter().any(|node| node.node == holder);

@@ -8,7 +8,7 @@
 //! - `reader` and `writer` read chunks from packs and create packs.
 //! - `packer` packs and releases replicas. `compactor` moves chunks between packs and deletes
 //!   packs.
-//! - `repairer` rebuilds and rebalances shards.
+//! - `repairer` rebuilds and rebalances shards, and `inspector` reports their redundancy.
 //! - `sweeper` deletes orphaned shards and cold objects, and `scrubber` verifies shards.
 //!
 //! Each pack has a *custodian*, the node that compacts and repairs it. Nodes can briefly disagree
@@ -24,6 +24,7 @@
 
 mod codec;
 mod compactor;
+mod inspector;
 mod layout;
 mod packer;
 mod reader;
@@ -39,6 +40,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub(crate) use self::compactor::{Compactor, ErasureProgress};
+pub(crate) use self::inspector::{PackInspector, PackedCopy};
 pub(crate) use self::reader::PackReader;
 pub(crate) use self::region::PackRegion;
 pub use self::region::StorageStats;

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::Admissions;
 use crate::config::{ObjectsOptions, RegionConfig, StorageOptions};
+use crate::health::conditions::Conditions;
 use crate::model::chunk::ChunkId;
 use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, PartitionId};
@@ -57,6 +58,8 @@ pub struct StorageStats {
     pub(crate) tally: Mutex<StorageTally>,
     /// Empty in a placement's engine.
     pub(crate) placements: Counterparts<Self>,
+    /// Notified when a durability survey finds stripes that can be repaired.
+    pub(crate) repair_needed: tokio::sync::Notify,
 }
 
 /// This node's client and server for [`PackRequest`]s.
@@ -72,6 +75,7 @@ pub(crate) struct PackRegion {
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) admissions: Arc<Admissions>,
     pub(crate) stats: Arc<StorageStats>,
+    pub(crate) conditions: Arc<Conditions>,
     /// `None` in a single-node region.
     pub(crate) raft: Option<RaftHandles>,
     /// The system partition. The lock is held for each change, because the partition's queue keeps

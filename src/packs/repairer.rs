@@ -204,6 +204,10 @@ impl Repairer {
 }
 
 impl Worker for Repairer {
+    async fn notified(&mut self) {
+        self.0.region.stats.repair_needed.notified().await;
+    }
+
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let (region, started) = (&self.0.region, Instant::now());
         if !region.should_scan_catalog() {

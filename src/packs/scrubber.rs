@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::model::health::{Condition, Severity, Subject};
 use crate::model::pack::Pack;
-use crate::model::storage_report::DiskState;
+use crate::model::storage_report::{DiskReport, DiskState};
 use crate::packs::region::PackRegion;
 use crate::packs::sweeper::list_shards;
 use crate::ports::clock::Clock as _;
@@ -70,8 +71,16 @@ async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Fai
             break;
         }
     }
-    let mut disks = region.shards.disks().into_iter();
-    match disks.find(|disk| matches!(disk.state, DiskState::Failed | DiskState::ReadOnly)) {
+    let is_cold_failing = region.stats.tally.lock().cold_error.is_some();
+    region
+        .conditions
+        .set("cold/unavailable", is_cold_failing.then(cold_store_failing));
+    let disks = region.shards.disks();
+    region.conditions.set("disks/full", out_of_space(&disks));
+    match disks
+        .into_iter()
+        .find(|disk| matches!(disk.state, DiskState::Failed | DiskState::ReadOnly))
+    {
         Some(disk) => Err(format!(
             "the disk {} is unusable: {}",
             disk.path,
@@ -80,4 +89,25 @@ async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Fai
         .into()),
         None => Ok(()),
     }
+}
+
+fn cold_store_failing() -> Condition {
+    Condition {
+        subject: Subject::Cold,
+        severity: Severity::Warning,
+        summary: "the last request to the cold store failed".to_owned(),
+        remedy: "Run `atoll storage status` to see the error.".to_owned(),
+    }
+}
+
+/// Returns a warning if no disk can store new object data.
+fn out_of_space(disks: &[DiskReport]) -> Option<Condition> {
+    let has_room = disks.iter().any(|disk| disk.state == DiskState::Healthy);
+    let is_any_full = disks.iter().any(|disk| disk.state == DiskState::Full);
+    (is_any_full && !has_room).then(|| Condition {
+        subject: Subject::Disks,
+        severity: Severity::Warning,
+        summary: "the object disks are full, so uploads and repairs can fail".to_owned(),
+        remedy: "Add a disk or a node, or delete objects. See `atoll storage status`.".to_owned(),
+    })
 }

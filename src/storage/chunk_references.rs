@@ -1,13 +1,14 @@
 //! Queries on the chunk reference index, which is updated along with rows
 //! (`partition/references.rs`) and chunks (`node_chunks.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::object::ChunkId;
+use crate::model::record::RowId;
 use crate::ports::store::{Family, Store, StoreError};
 use crate::wire::keys::references::{ReferenceKey, Referrer};
 use crate::wire::keys::row::RowKey;
@@ -106,6 +107,36 @@ pub(super) fn referenced_after(
         ControlFlow::Continue(())
     })?;
     Ok((found, has_more))
+}
+
+/// Returns the next page of the chunks that rows need, and the cursor of the following page.
+pub(crate) fn needed_after(
+    store: &dyn Store,
+    after: Option<ChunkId>,
+) -> Result<(Vec<ChunkId>, Option<ChunkId>), StoreError> {
+    let (referenced, has_more) = referenced_after(store, after)?;
+    let next = referenced.keys().next_back().copied().filter(|_| has_more);
+    let mut needed = Vec::new();
+    for (chunk, referrers) in referenced {
+        if referrers.has_rows || (!referrers.manifests.is_empty() && needed_by(store, &chunk)?.is_some()) {
+            needed.push(chunk);
+        }
+    }
+    Ok((needed, next))
+}
+
+/// Returns up to `limit` rows that need any of `chunks`.
+pub(crate) fn rows_needing(
+    store: &dyn Store,
+    chunks: &[ChunkId],
+    limit: usize,
+) -> Result<BTreeSet<RowId>, StoreError> {
+    let mut rows = BTreeSet::new();
+    for chunk in chunks {
+        let keys = all_needed_by(store, chunk, limit - rows.len())?;
+        rows.extend(keys.into_iter().map(|key| key.row));
+    }
+    Ok(rows)
 }
 
 /// Returns a row that references the chunk directly.

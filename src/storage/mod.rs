@@ -49,6 +49,7 @@ pub(crate) mod rocks_test_kit;
 #[cfg(test)]
 mod stopping_store;
 
+pub(crate) use chunk_references::{needed_after, rows_needing};
 pub use chunks::FileChunks;
 #[cfg(any(test, feature = "testing"))]
 pub use chunks::{ChunkMemory, MemoryChunks};

@@ -12,7 +12,8 @@ pub type Failure = ractor::ActorProcessingErr;
 pub(super) struct External(Failure);
 
 /// Marks an error whose cause health checks report separately, such as an unreachable peer, a
-/// missing quorum or a full disk. The error is listed and retried, but does not affect health.
+/// missing quorum or a full disk. The error is listed and retried, and affects health only if it
+/// blocks a worker for an hour.
 pub fn external(error: impl Into<Failure>) -> Failure {
     Box::new(External(error.into()))
 }

@@ -14,6 +14,11 @@ pub const FAILING_THRESHOLD: u32 = 3;
 /// Time that an instance must run before earlier crashes stop counting toward backoff and health.
 /// Long enough that health does not flap between the attempts of a crash loop.
 pub const STABILIZATION_PERIOD: Duration = Duration::from_secs(30);
+/// Time for which a run may wait for a single event before its worker counts as stuck. Far longer
+/// than any request timeout.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Time for which all runs may fail for external reasons before their worker counts as stuck.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The state and counters of one activity. A crash is any failure that ends an instance.
 #[derive(Debug)]
@@ -39,6 +44,10 @@ pub(super) struct Record {
     pub(super) is_retry_pending: bool,
     last_error: Option<(String, Instant)>,
     last_success: Option<Instant>,
+    /// Last time at which the current run was woken. `None` between runs.
+    pub(super) polled_at: Option<Instant>,
+    /// Time of the first failed run since the last successful run.
+    blocked_since: Option<Instant>,
 }
 
 impl Record {
@@ -59,11 +68,14 @@ impl Record {
             is_retry_pending: false,
             last_error: None,
             last_success: None,
+            polled_at: None,
+            blocked_since: None,
         }
     }
 
     pub(super) fn enter(&mut self, state: ActivityState) {
         (self.state, self.state_since) = (state, Instant::now());
+        self.polled_at = None;
     }
 
     pub(super) fn on_started(&mut self) {
@@ -74,6 +86,7 @@ impl Record {
 
     pub(super) fn on_run_succeeded(&mut self) {
         self.runs += 1;
+        self.blocked_since = None;
         self.has_run = true;
         if !self.is_retry_pending {
             self.failed_runs = 0;
@@ -84,6 +97,7 @@ impl Record {
     /// Records a failed run. Returns `false` if the previous run failed with the same message.
     pub(super) fn on_run_failed(&mut self, failure: &Failure) -> bool {
         self.has_run = true;
+        self.blocked_since.get_or_insert_with(Instant::now);
         self.failed_runs = self.failed_runs.saturating_add(weight(failure));
         let previous = self
             .last_error
@@ -129,12 +143,32 @@ impl Record {
         }
     }
 
+    /// Returns the time at which the current run became stuck, if it has.
+    fn stalled_at(&self, now: Instant) -> Option<Instant> {
+        self.polled_at
+            .map(|at| at + STALL_TIMEOUT)
+            .filter(|at| *at <= now)
+    }
+
+    /// Returns whether a worker has retried for a long time without success.
+    fn is_blocked(&self) -> bool {
+        let period = self.blocked_since.zip(self.last_error.as_ref());
+        self.kind == Kind::Worker && period.is_some_and(|(first, (_, last))| *last - first >= BLOCKED_TIMEOUT)
+    }
+
     pub(super) fn is_failing(&self, now: Instant) -> bool {
-        self.state == ActivityState::Failed || self.consecutive_failures(now) >= FAILING_THRESHOLD
+        self.state == ActivityState::Failed
+            || self.consecutive_failures(now) >= FAILING_THRESHOLD
+            || self.stalled_at(now).is_some()
+            || self.is_blocked()
     }
 
     pub(super) fn status(&self, path: &str, name: &str, spec: &Spec, now: Instant) -> ActivityStatus {
         let age_ms = |at: Instant| u64::try_from((now - at).as_millis()).unwrap_or(u64::MAX);
+        let stall = self.stalled_at(now).map(|at| {
+            let minutes = (now - at + STALL_TIMEOUT).as_secs() / 60;
+            (format!("the run is stuck: no progress for {minutes} minutes"), at)
+        });
         ActivityStatus {
             path: path.to_owned(),
             name: name.to_owned(),
@@ -148,10 +182,12 @@ impl Record {
             restarts: self.restarts,
             errors: self.errors,
             consecutive_failures: self.consecutive_failures(now),
-            last_error: self.last_error.clone().map(|(message, at)| LastError {
-                message,
-                age_ms: age_ms(at),
-            }),
+            last_error: stall
+                .or_else(|| self.last_error.clone())
+                .map(|(message, at)| LastError {
+                    message,
+                    age_ms: age_ms(at),
+                }),
             last_success_age_ms: self.last_success.map(age_ms),
         }
     }

@@ -57,7 +57,7 @@ pub struct ActivityStatus {
     pub kind: Kind,
     /// Whether the node is unhealthy, instead of degraded, while the activity is failing.
     pub critical: bool,
-    /// Whether the activity has failed repeatedly or permanently, which affects the node's health.
+    /// Whether the activity is stuck, or has failed repeatedly or permanently. This affects health.
     pub failing: bool,
     pub state: ActivityState,
     /// Time spent in the current state. A large value for a running worker indicates a stuck run.

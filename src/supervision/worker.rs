@@ -1,5 +1,7 @@
 //! Scheduling, retries and throttling for periodic jobs.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::time::Duration;
 
 use tokio::task::coop::consume_budget;
@@ -110,7 +112,14 @@ impl Schedule {
             consume_budget().await;
             activity.leaf.record.lock().enter(ActivityState::Running);
             let started = Instant::now();
-            let result = worker.run(&activity).await;
+            let result = {
+                let mut run = pin!(worker.run(&activity));
+                let watched = poll_fn(|context| {
+                    activity.leaf.record.lock().polled_at = Some(Instant::now());
+                    run.as_mut().poll(context)
+                });
+                watched.await
+            };
             match &result {
                 Ok(_) => activity.record_success(),
                 Err(failure) => activity.record_error(failure),

@@ -222,3 +222,23 @@ async fn runs_between_retries_do_not_clear_errors() {
         assert_eq!(status(&root).consecutive_failures, failures);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn stuck_worker_is_failing_until_it_makes_progress() {
+    const MINUTE: u64 = 60_000;
+    let hung: Script = |_| Ok(Next::Scheduled);
+    let blocked: Script = |run| {
+        if run < 70 {
+            Err(external("no quorum"))
+        } else {
+            Ok(Next::Scheduled)
+        }
+    };
+    for (run_minutes, script, tolerated_minutes) in [(20, hung, 14), (1, blocked, 59)] {
+        let (root, _) = start(EVERY, run_minutes * MINUTE, script);
+        for (minutes, is_failing) in [(tolerated_minutes, false), (4, true), (10, false)] {
+            advance(minutes * MINUTE).await;
+            assert_eq!(status(&root).failing, is_failing);
+        }
+    }
+}

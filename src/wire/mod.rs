@@ -20,6 +20,7 @@ pub mod binding;
 pub mod bootstrap;
 pub mod chunks;
 pub mod codec;
+pub mod durability;
 pub mod erasure;
 pub mod fenced;
 pub mod group;

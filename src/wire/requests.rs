@@ -30,6 +30,7 @@ use crate::model::request::{
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::vector::Dot;
 use crate::wire::codec::{self, DecodeError};
+use crate::wire::durability::DurabilityRequest;
 use crate::wire::log_requests::LogRequest;
 use crate::wire::packs::PackRequest;
 
@@ -73,6 +74,8 @@ pub enum PeerRequest {
     Packs(Box<PackRequest>),
     /// Returns the node's evidence of a disk rollback. The receiver must support feature level 3.
     Rollback,
+    /// Surveys the copies that the receiver holds. Used only within a region.
+    Durability(DurabilityRequest),
 }
 
 /// A query that supports a decommission, an eviction or a readmission.
@@ -125,7 +128,13 @@ impl PeerRequest {
             Self::Chunks(request) => check_chunks(request)?,
             Self::Vote { subject, proposal } => check_vote(subject, proposal)?,
             Self::Packs(request) if !request.is_valid() => reject("it exceeds a limit on packs")?,
+            Self::Durability(DurabilityRequest::Referrers(chunks))
+                if chunks.len() > limits::CHUNK_PAGE_MAX =>
+            {
+                reject(format!("it lists {} chunks", chunks.len()))?;
+            }
             Self::Packs(_)
+            | Self::Durability(_)
             | Self::Log(..)
             | Self::LogEnds
             | Self::Relay(_)

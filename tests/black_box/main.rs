@@ -53,6 +53,7 @@ mod preconditions;
 mod proxies;
 mod purging;
 mod quotas;
+mod redundancy;
 mod regions;
 mod relays;
 mod restarts;

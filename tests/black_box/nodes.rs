@@ -192,7 +192,9 @@ async fn shrink_to_one_node(us: &[Arc<Region>], eu: &Region) {
     })
     .await;
     run_until_success(&us[2], &["node", "remove", "us-east-1"]).await;
-    run_until_success(&us[2], &["node", "remove", "us-east-2", "--fewer-replicas"]).await;
+    let remove = ["node", "remove", "us-east-2", "--fewer-replicas"];
+    atoll(&[&remove[..], &["--endpoint", &us[2].url()]].concat()).expect_stderr(&["only one copy"]);
+    run_until_success(&us[2], &[&remove[..], &["--force"]].concat()).await;
     let eventual = [("atoll-consistency", "eventual")];
     wait_until("the removed node rejects requests", async || {
         let path = "/v1/data/shop/registers/before";

@@ -199,7 +199,8 @@ def encryption(sandbox):
     (cluster.certificates / f"{second.region}.root").unlink()
     new_keys(cluster)
     check("wrong root key" in cli(second, "encryption", "rewrap", fails=True), "an unrelated root key was adopted")
-    cli(second, "encryption", "rewrap", "--force")
+    output = cli(second, "encryption", "rewrap", "--force", fails=True)
+    check("keep the old root key" in output, "a rewrap of one node reported that the rotation is complete")
 
     note("conflicts, a crash and a resync")
     cli(first, "link", "pause", second.region)

@@ -83,6 +83,7 @@ def upgrade(sandbox):
         for node in first, west, second:
             replace(node, new)
         check(third.name in cli(first, "upgrade", "finalize", fails=True), "the outdated node was not named")
+        cli(first, "node", "check", "stop", third.name, "--wait")
         replace(third, old)
         replace(third, new, signal.SIGKILL)
         replace(south, new)

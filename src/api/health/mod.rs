@@ -26,6 +26,12 @@ const DRAINED: Parameter = Parameter::Text(
     "If set to `503`, the probe also fails while the region is drained from DNS",
 );
 
+const REBUILDING: Parameter = Parameter::Text(
+    "rebuilding",
+    "If set to `503`, the probe also fails on a restarted node while missing copies are being \
+     rebuilt. Intended for pacing rolling restarts, not for load balancers",
+);
+
 const LEAVING_DESCRIPTION: &str = "With `leaving=404`: the node is about to shut down";
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[
@@ -56,7 +62,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Checks whether this region should receive traffic.",
         Probe(|api, http| Box::pin(probes::probe(api, http, |health| health.region_serves))),
     )
-    .query(&[LEAVING, DRAINED])
+    .query(&[LEAVING, DRAINED, REBUILDING])
     .responses(200, "The region should receive traffic", json::<probes::Health>())
     .responses(
         503,
@@ -64,6 +70,18 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         json::<probes::Health>(),
     )
     .responses(404, LEAVING_DESCRIPTION, json::<probes::Health>()),
+    Endpoint::new(
+        Get,
+        "/health/durability",
+        "Checks the redundancy of this region's data. Intended for monitoring, not for load balancers.",
+        Probe(|api, _| Box::pin(probes::durability(api))),
+    )
+    .responses(200, "No data is at risk", json::<probes::DurabilityHealth>())
+    .responses(
+        503,
+        "Data is at risk, unavailable or lost, or its state is unknown",
+        json::<probes::DurabilityHealth>(),
+    ),
     Endpoint::new(
         Get,
         "/metrics",

@@ -16,11 +16,14 @@ use crate::api::state::HealthApi;
 use crate::api::{redact, responses};
 use crate::catalog::dns_drains::DnsDrain;
 use crate::health::status::HealthView;
+use crate::model::durability::DurabilityState;
 
 /// Query parameter that makes a draining node return 404 instead of 503.
 const LEAVING_BY_404: &str = "leaving=404";
 /// Query parameter that makes a region fail the probe after `atoll dns drain`.
 const DRAINED_BY_503: &str = "drained=503";
+/// Query parameter that makes a restarted node fail the probe until missing copies are rebuilt.
+const REBUILDING_BY_503: &str = "rebuilding=503";
 
 /// The health state and the reasons for any degradation.
 #[derive(Debug, Serialize, ToSchema)]
@@ -32,6 +35,36 @@ pub(crate) struct Health {
     /// The DNS state of each region that has ever been drained.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     dns_drains: BTreeMap<String, DnsDrain>,
+}
+
+/// The redundancy of the region's data as of the latest survey.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct DurabilityHealth {
+    /// `complete`, `reduced`, `unknown`, `at_risk`, `unavailable` or `lost`.
+    state: String,
+    /// Number of further nodes that the region can lose without losing data; null if unknown.
+    failure_tolerance: Option<usize>,
+    /// The problems that the region's nodes report.
+    reasons: Vec<String>,
+}
+
+pub(super) async fn durability(api: &HealthApi) -> HttpResult {
+    let report = api.status.checker.durability_report();
+    let status = if report.state <= DurabilityState::Reduced {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    let body = DurabilityHealth {
+        state: report.state.to_string(),
+        failure_tolerance: report.failure_tolerance,
+        reasons: report
+            .problems
+            .iter()
+            .map(|problem| redact::health_reason(&problem.summary))
+            .collect(),
+    };
+    Ok(responses::json_with_status(status, &body))
 }
 
 pub(super) async fn live() -> HttpResult {
@@ -56,6 +89,12 @@ pub(super) async fn probe(
         health
             .reasons
             .push("an operator has drained this region from DNS".to_owned());
+    }
+    if has_param(REBUILDING_BY_503) && !api.status.checker.is_rebuilt() {
+        health.region_serves = false;
+        health
+            .reasons
+            .push("the region has not confirmed that its missing copies are rebuilt".to_owned());
     }
     let status = if passes(&health) {
         StatusCode::OK

@@ -10,6 +10,7 @@ use super::{Client, ClientError, Request, RequestPath, WithRawJson};
 use crate::api::v1::cluster::audit::AuditHeads;
 use crate::api::v1::cluster::configuration::Configuration;
 use crate::api::v1::cluster::digest::Digest;
+use crate::api::v1::cluster::durability::{RegionDurability, SafetyVerdict};
 use crate::api::v1::cluster::encryption::NodeEncryption;
 use crate::api::v1::cluster::keys::AccessKeys;
 use crate::api::v1::cluster::missing_objects::MissingObjectPage;
@@ -24,6 +25,7 @@ use crate::health::status::PlacementStatus;
 use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
 
 const ATOLL_SESSION: &str = "atoll-session";
+const ATOLL_TARGET: &str = "atoll-target";
 
 /// The status of a node, including its view of its own region and of peer regions.
 #[derive(Debug, Clone, Deserialize)]
@@ -114,6 +116,8 @@ pub(crate) enum Probe {
     Live,
     /// Check that the node's region should receive traffic
     Region,
+    /// Check that no data of the node's region is at risk or lost
+    Durability,
 }
 
 /// The response to a health probe.
@@ -211,32 +215,67 @@ impl Client {
             .await
     }
 
+    /// Returns a client whose requests the endpoint relays to `region`, unless it belongs to it.
+    pub(crate) fn in_region(&self, region: &str) -> Self {
+        let mut client = self.clone();
+        if let Ok(value) = region.parse() {
+            client.headers.insert(ATOLL_TARGET, value);
+        }
+        client
+    }
+
+    /// Returns the region's redundancy. In a large region, the result is from an earlier survey.
+    pub(crate) async fn durability(&self) -> Result<RegionDurability, ClientError> {
+        let request = Request::get(RequestPath::new("/v1/cluster/durability"));
+        self.send_json(request, "get the redundancy of the region").await
+    }
+
+    /// Returns the region's redundancy according to a new survey.
+    pub(crate) async fn survey_durability(&self) -> Result<RegionDurability, ClientError> {
+        let request = Request::get(RequestPath::new("/v1/cluster/durability").query("fresh", "true"));
+        self.send_json(request, "survey the redundancy of the region")
+            .await
+    }
+
+    /// Checks whether it is safe to `stop` or `destroy` nodes or disks.
+    pub(crate) async fn check_safety(
+        &self,
+        action: &str,
+        targets: &[String],
+    ) -> Result<WithRawJson<SafetyVerdict>, ClientError> {
+        let path = RequestPath::new("/v1/cluster/durability/check")
+            .query("action", action)
+            .query("targets", &targets.join(","));
+        self.request_json(Method::GET, path, "check the redundancy of the region")
+            .await
+    }
+
     /// Changes a node's membership. `action` is `add`, `drain` or `remove`.
+    /// `flags` names the query parameters to set.
     pub(crate) async fn change_node(
         &self,
         node: NodeId,
         action: &str,
-        allow_fewer_replicas: bool,
+        flags: &[&str],
     ) -> Result<(), ClientError> {
         let path = RequestPath::new("/v1/cluster/nodes")
             .segment(node.as_str())?
-            .segment(action)?
-            .query_optional("fewer_replicas", allow_fewer_replicas.then_some("true"));
+            .segment(action)?;
+        let path = flags.iter().fold(path, |path, flag| path.query(flag, "true"));
         let operation = || format!("{action} node {node}");
         self.send(Request::new(Method::POST, path), &operation).await?;
         Ok(())
     }
 
-    /// Plans the recovery from the loss of nodes, and executes the plan if `is_confirmed` is set.
+    /// Plans the recovery from the loss of nodes, and executes the plan if `flags` has `confirm`.
     pub(crate) async fn recover_nodes(
         &self,
         lost: &[NodeId],
-        is_confirmed: bool,
+        flags: &[&str],
     ) -> Result<WithRawJson<Recovery>, ClientError> {
         let lost: Vec<&str> = lost.iter().map(NodeId::as_str).collect();
-        let path = RequestPath::new("/v1/cluster/nodes/recover")
-            .query("lost", &lost.join(","))
-            .query_optional("confirm", is_confirmed.then_some("true"));
+        let path = RequestPath::new("/v1/cluster/nodes/recover").query("lost", &lost.join(","));
+        let path = flags.iter().fold(path, |path, flag| path.query(flag, "true"));
         self.request_json(Method::POST, path, "recover the region").await
     }
 

@@ -185,7 +185,10 @@ async fn reload_or_roll_back(
     };
     let reason = error_chain(&error);
     tracing::error!(node = %id, error = reason, "cannot apply the new regions.toml or certificates; rolling back to the previous regions.toml");
-    node.reload(previous).await?;
+    // A rejected auth.key has changed nothing, and would be rejected again.
+    if !matches!(error, StartError::AuthKeyInUse(_)) {
+        node.reload(previous).await?;
+    }
     file.record(Err(reason));
     Ok(false)
 }

@@ -1,6 +1,7 @@
 //! `atoll status`: every node's state and its view of the other regions.
 
 mod nodes_table;
+mod redundancy;
 mod table;
 
 use std::collections::BTreeSet;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
+use self::redundancy::Redundancy;
 use crate::cli::client::WithRawJson;
 use crate::cli::client::cluster::NodeStatus;
 use crate::cli::client_command::Context;
@@ -30,7 +32,9 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 Each node has one row per peer region, with the link state, round-trip time, lag, backlog and last error. Lag is how far the node's region is behind the peer. It is 0 ms when idle and caught up, and otherwise includes the number of missing changes and the estimated catch-up time. Backlog is the number of changes waiting to be sent to the peer.
 
-For regions with several nodes, a second table shows each node's view of the other nodes: whether they are reachable and how many partitions they lead. If an unreachable or lagging region blocks purging, the last lines name it and the tombstones that are waiting. The exit code is 1 only if no node responds.")]
+For regions with several nodes, a second table shows each node's view of the other nodes: whether they are reachable and how many partitions they lead. If an unreachable or lagging region blocks purging, further lines name it and the tombstones that are waiting.
+
+The last section shows how many more node failures each region's data can survive, and names the objects that cannot be read. The exit code is 1 if data is lost, if no reachable node has the data of an object, or if no node responds.")]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     survey: SurveyArgs,
@@ -48,15 +52,18 @@ pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Outco
     if args.watch {
         return watch(&nodes, context).await;
     }
-    let reports = fetch_reports(&nodes).await;
+    let (reports, redundancy) = fetch_reports(&nodes).await;
     if context.connection.json {
-        context.output.json(&as_json(&reports))?;
+        context.output.json(&as_json(&reports, &redundancy))?;
     } else {
         // Write the table unescaped to preserve its color codes. The cell contents are already
         // escaped.
-        context.output.raw_line(&render(&reports))?;
+        context
+            .output
+            .raw_line(&(render(&reports) + &redundancy.render()))?;
     }
-    Ok(Outcome::from(reports.iter().any(|report| report.result.is_ok())))
+    let has_response = reports.iter().any(|report| report.result.is_ok());
+    Ok(Outcome::from(has_response && !redundancy.has_unreadable_data()))
 }
 
 async fn watch(nodes: &[SurveyTarget], context: &mut Context) -> Result<Outcome, CliError> {
@@ -64,7 +71,7 @@ async fn watch(nodes: &[SurveyTarget], context: &mut Context) -> Result<Outcome,
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
-        let reports = tokio::select! {
+        let (reports, redundancy) = tokio::select! {
             result = &mut interrupted => {
                 let failed = |source| CliError::io("wait for Ctrl-C", source);
                 return result.map(|()| Outcome::Success).map_err(failed);
@@ -72,16 +79,20 @@ async fn watch(nodes: &[SurveyTarget], context: &mut Context) -> Result<Outcome,
             reports = async { interval.tick().await; fetch_reports(nodes).await } => reports,
         };
         if context.connection.json {
-            context.output.json(&as_json(&reports))?;
+            context.output.json(&as_json(&reports, &redundancy))?;
         } else {
-            redraw(&render(&reports), context)?;
+            redraw(&(render(&reports) + &redundancy.render()), context)?;
         }
         context.output.flush()?;
     }
 }
 
-fn as_json(reports: &[NodeReport]) -> Vec<Value> {
-    reports.iter().map(|report| report.to_json("status")).collect()
+fn as_json(reports: &[NodeReport], redundancy: &Redundancy) -> Vec<Value> {
+    let mut json: Vec<Value> = reports.iter().map(|report| report.to_json("status")).collect();
+    for report in &mut json {
+        redundancy.extend_json(report);
+    }
+    json
 }
 
 /// Renders the peer table, followed by the node table if any region has several nodes, and by the
@@ -139,8 +150,11 @@ fn redraw(table: &str, context: &mut Context) -> Result<(), CliError> {
     context.output.bytes(CLEAR_BELOW.as_bytes())
 }
 
-async fn fetch_reports(nodes: &[SurveyTarget]) -> Vec<NodeReport> {
-    deduplicate(survey::query_all(nodes, async |client, region| client.status(region).await).await)
+async fn fetch_reports(nodes: &[SurveyTarget]) -> (Vec<NodeReport>, Redundancy) {
+    let reports =
+        deduplicate(survey::query_all(nodes, async |client, region| client.status(region).await).await);
+    let redundancy = Redundancy::fetch(nodes, &reports).await;
+    (reports, redundancy)
 }
 
 /// Keeps one status report per node. Duplicates occur if a node was specified under two addresses,

@@ -84,9 +84,7 @@ fn missing_chunks_line(report: &NodeReport) -> Option<String> {
         let chunks = text::plural(status.missing_chunks, "chunk");
         let mib = text::count(status.missing_bytes.div_ceil(1 << 20));
         let node = text::escape(&status.node);
-        format!(
-            " {node} is missing {chunks} of object data (about {mib} MiB), to be fetched from other nodes"
-        )
+        format!(" {node} is missing {chunks} of object data (about {mib} MiB)")
     })
 }
 

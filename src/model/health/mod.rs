@@ -9,6 +9,7 @@
 //! - [`state`]: the four states.
 //! - [`thresholds`]: configurable thresholds and their defaults.
 //! - [`inputs`], [`findings`]: the observations of a health check, and their evaluation.
+//! - [`condition`]: problems that other components report.
 //! - [`machine`]: state transitions.
 //! - [`aggregate`](mod@aggregate): aggregation across the nodes of a region.
 //! - [`suspicion`], [`commit_delay`], [`clock_error`]: failure detection, commit latency and clock
@@ -17,6 +18,7 @@
 pub mod aggregate;
 pub mod clock_error;
 pub mod commit_delay;
+pub mod condition;
 pub mod findings;
 pub mod inputs;
 pub mod machine;
@@ -30,6 +32,7 @@ pub mod thresholds;
 pub use aggregate::{NodeHealth, aggregate};
 pub use clock_error::{ClockOffsets, clock_offset_ms, median_ms};
 pub use commit_delay::{CommitDelay, CommitDelays};
+pub use condition::{Condition, Severity, Subject};
 pub use inputs::{HealthInputs, PeerInput};
 pub use machine::{HealthMachine, Transition};
 pub use state::RegionState;

@@ -16,6 +16,7 @@ use crate::coordinator::consistency::Guarantees;
 use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::departures::Departures;
 use crate::coordinator::dropped_data::DroppedData;
+use crate::coordinator::durability::{DurabilityMonitor, Inventory, Surveyor};
 use crate::coordinator::elections::Elections;
 use crate::coordinator::encryption::EncryptionAdmin;
 use crate::coordinator::escrow::{Escrow, Rebalancer};
@@ -231,9 +232,17 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let dropped_data = component!(DroppedData:
         node.{database, local_replica, peers, groups, partitions, namespaces, quotas}, handles, admitter, executor);
     let inspector = component!(Inspector: node.{identity, status}, credentials, request_totals, executor);
+    let local_chunks = component!(LocalChunks:
+        node.{identity, clock, chunks, peers, groups, partitions, admissions, quotas, violations}, packs);
+    let chunk_replicator = component!(ChunkReplicator:
+        node.{identity, database, peers, nodes}, raft, local_chunks);
+    let inventory = component!(Inventory:
+        node.{identity, database, peers, groups, health_checker}, raft, local_chunks);
+    let surveyors = Arc::clone(&node.operations.surveyors);
+    let surveyor = component!(Surveyor: node.{}, inventory, chunk_replicator, surveyors);
     let engines = Arc::clone(&node.operations.node_admins);
     let node_admin = component!(NodeAdmin:
-        node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs);
+        node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs, surveyor);
     let membership = component!(Membership:
         node.{identity, clock, peers, nodes, groups},
         region_table, raft, replicas, agreement, executor, inspector);
@@ -248,16 +257,12 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let placement_admin = component!(PlacementAdmin:
         node.{identity, peers, namespaces}, membership, global_quorum, placement_listeners);
     let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub});
-    let local_chunks = component!(LocalChunks:
-        node.{identity, clock, chunks, peers, groups, partitions, admissions, quotas, violations}, packs);
-    let chunk_replicator = component!(ChunkReplicator:
-        node.{identity, database, peers, nodes}, raft, local_chunks);
     let obstacles = Arc::default();
     let departure_survey = component!(DepartureSurvey:
         node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
     let departures = component!(Departures:
         node.{identity, clock, local_replica, peers, groups, partitions},
-        membership, handovers, executor, departure_survey);
+        membership, handovers, executor, departure_survey, surveyor);
     let max_clock_drift = parts.max_clock_drift;
     let region_log = component!(RegionLog:
         node.{identity, clock, database, peers, groups, partitions}, replicas, router, max_clock_drift);
@@ -266,7 +271,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let peer_handler = component!(PeerHandler:
         node.{identity, access, authorizer, violations},
         admitter, agreement, confirmations, departure_survey, executor, inspector, local_chunks, region_log,
-        relay_handler, rollback_survey);
+        relay_handler, rollback_survey, inventory);
 
     let weak_handler = Arc::downgrade(&peer_handler);
     node.peer_handler.set(weak_handler);
@@ -324,6 +329,7 @@ pub(crate) fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supe
     }
     Arc::clone(&coordinator.usage_refresher).start(supervisor);
     Arc::clone(&coordinator.dropped_data).start(supervisor);
+    DurabilityMonitor::start(Arc::clone(&coordinator.node_admin.surveyor), supervisor);
     Rebalancer::start(Arc::clone(&coordinator.executor), supervisor);
     if let (Some(log), None) = (&node.audit, &node.parent) {
         Arc::clone(&coordinator.audit_heads).start(Arc::clone(log), supervisor);

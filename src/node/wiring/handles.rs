@@ -16,6 +16,8 @@ use crate::catalog::scope::EngineScope;
 use crate::config::ReplicationOptions;
 use crate::coordinator::placements::PlacementRouter;
 use crate::health::checker::HealthChecker;
+use crate::health::conditions::Conditions;
+use crate::health::durability::DurabilityCache;
 use crate::health::monitor::HealthMonitor;
 use crate::health::scrub::ScrubState;
 use crate::health::status::StatusReporter;
@@ -83,6 +85,7 @@ pub struct Handles {
     pub health: Arc<HealthMonitor>,
     pub health_checker: Arc<HealthChecker>,
     pub status: Arc<StatusReporter>,
+    pub conditions: Arc<Conditions>,
     pub scrub: Arc<ScrubState>,
     pub counters: Arc<NodeCounters>,
     pub violations: Arc<Violations>,
@@ -229,6 +232,8 @@ impl Handles {
             groups: Arc::clone(&groups),
             partitions: Arc::clone(&partitions),
             monitor: Arc::new(HealthMonitor::new(parts.health, started_at)),
+            conditions: Arc::default(),
+            durability: DurabilityCache::new(),
             scrub: Arc::default(),
             workers: parts.workers.clone(),
             placements: Counterparts::default(),
@@ -270,6 +275,7 @@ impl Handles {
                 local_replica: Arc::clone(&local_replica),
             }),
             health: Arc::clone(&checker.monitor),
+            conditions: Arc::clone(&checker.conditions),
             scrub: Arc::clone(&checker.scrub),
             resync_progress: Arc::clone(&checker.resync_progress),
             health_checker: checker,

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::api::RenderMetrics;
+use crate::coordinator::durability::Surveyor;
 use crate::coordinator::node_admin::NodeAdmin;
 use crate::node::wiring::handles::Handles;
 use crate::region::Membership;
@@ -21,6 +22,7 @@ pub(crate) struct Operations {
     /// The global engine's membership. Unset in a single-node region.
     membership: OnceLock<Weak<Membership>>,
     pub(super) node_admins: Arc<Counterparts<NodeAdmin>>,
+    pub(super) surveyors: Arc<Counterparts<Surveyor>>,
     pub(super) metrics: Counterparts<RenderMetrics>,
 }
 
@@ -38,6 +40,7 @@ pub(crate) fn start(node: &Handles, admin: &Arc<NodeAdmin>, supervisor: &Supervi
     let (name, global) = (parent.id.name, &parent.handles);
     global.health_checker.placements.register(name, &node.status);
     global.operations.node_admins.register(name, admin);
+    global.operations.surveyors.register(name, &admin.surveyor);
 
     node.peers.inherit_roles(&global.peers);
     node.pauses.merge(global.pauses.all());

@@ -31,6 +31,7 @@ pub(crate) fn build(
         groups: Arc::clone(&node.groups),
         admissions: Arc::clone(&node.admissions),
         stats: Arc::clone(&node.storage_stats),
+        conditions: Arc::clone(&node.conditions),
         raft,
         system: partitions[usize::from(SYSTEM_PARTITION.0)].clone().into(),
         outages: parking_lot::Mutex::default(),

@@ -28,6 +28,12 @@ pub enum DiskError {
         "the disks {0} and {1} are the same directory, or one contains the other: list each directory once"
     )]
     Overlap(PathBuf, PathBuf),
+    #[error(
+        "the disk {0} is no longer in regions.toml, but still has object data: list it with `drain = \
+         true` until it is drained. If it cannot be drained, unmount it once `atoll node check \
+         destroy NODE:{0}` succeeds"
+    )]
+    NotDrained(PathBuf),
     #[error("cannot read or write {0}")]
     Registry(PathBuf, #[source] io::Error),
 }

@@ -219,6 +219,21 @@ impl Disk {
     }
 }
 
+/// Rejects a configuration that omits a mounted disk with object data.
+fn check_removals(data: &Path, configured: &[DiskConfig]) -> Result<(), DiskError> {
+    let kept: Vec<PathBuf> = configured
+        .iter()
+        .flat_map(|disk| data.join(&disk.path).canonicalize())
+        .collect();
+    for (path, marker) in Registry::load(data)?.markers() {
+        let is_removed = path.canonicalize().is_ok_and(|path| !kept.contains(&path));
+        if is_removed && marker.verify(&path).is_ok() && has_object_data(&path) {
+            return Err(DiskError::NotDrained(path));
+        }
+    }
+    Ok(())
+}
+
 /// Returns whether any engine has a segment or a shard below `root`.
 fn has_object_data(root: &Path) -> bool {
     let entries = |path: &Path| {
@@ -285,10 +300,12 @@ impl Disks {
     /// that has failed is not an error.
     ///
     /// # Errors
-    /// Fails without changing the set if a new disk is unusable, or a directory is listed twice.
+    /// Fails without changing the set if a new disk is unusable, a directory is listed twice, or a
+    /// removed disk still has data.
     pub fn configure(&self, configured: &[DiskConfig]) -> Result<(), DiskError> {
         let previous = self.all();
         let data = &previous[0];
+        check_removals(&data.path, configured)?;
         let markers = Registry::load(&data.path)?.update(configured)?;
         let mut disks = vec![Arc::clone(data)];
         for (config, (path, marker)) in configured.iter().zip(markers) {

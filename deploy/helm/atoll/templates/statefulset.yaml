@@ -121,8 +121,8 @@ spec:
             {{- if gt (int $region.nodes) 1 }}
             # A rolling update stops the next pod as soon as this pod is ready, because parallel pod
             # management ignores minReadySeconds. Delay readiness until peers can resolve the new
-            # address and the node has rejoined its Raft groups.
-            httpGet: {path: /health/region, port: http, scheme: {{ include "atoll.scheme" $ | upper }}}
+            # address, the node has rejoined its Raft groups, and missing copies are rebuilt.
+            httpGet: {path: "/health/region?rebuilding=503", port: http, scheme: {{ include "atoll.scheme" $ | upper }}}
             initialDelaySeconds: {{ $.Values.dnsTtlSeconds }}
             {{- else }}
             httpGet: {path: /health/live, port: http, scheme: {{ include "atoll.scheme" $ | upper }}}

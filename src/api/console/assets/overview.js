@@ -2,6 +2,7 @@
 
 import { get, nodeStatuses, post, regionNames, state } from "./api.js";
 import { count, duration, number, truncate, words } from "./format.js";
+import { survives } from "./storage.js";
 import {
   badge,
   button,
@@ -94,6 +95,7 @@ async function overview() {
         : card("Replication", muted("Round-trip times"), diagram(regions, links)),
       h(".stack", state.topology.dev && partitionControls(regions), problems(regions)),
     ),
+    card("Durability", null, durability(regions)),
     card(
       "Links",
       hasHubs && muted("Working links through hubs are omitted"),
@@ -298,6 +300,16 @@ function vertex({ name, health, nodes, digest, x, y }) {
     h("text.detail", { y: 26 }, digest ? `digest ${digest.root.slice(0, 8)}` : "no digest"),
   );
 }
+
+const durability = (regions) =>
+  table(
+    regions.map(({ name, nodes }) => ({ name, ...nodes[0]?.durability })),
+    {
+      Region: ({ name }) => h("strong", name),
+      Data: ({ state = "unknown" }) => badge(state),
+      Survives: survives,
+    },
+  );
 
 function problems(regions) {
   const found = regions.flatMap(({ name, nodes }) => {

@@ -22,6 +22,8 @@ const POLL_MS = 5000;
 export function storagePage({ region = state.topology.region }) {
   const render = async () => {
     const storage = await get("cluster/storage", { target: region });
+    // A node of release 1.0.0 has no such endpoint.
+    const survey = await get("cluster/durability", { target: region }).catch(() => null);
     return [
       storage.lost_packs > 0 &&
         notice(
@@ -32,6 +34,8 @@ export function storagePage({ region = state.topology.region }) {
           ),
         ),
       storage.cold_error && notice("bad", prose(storage.cold_error)),
+      survey?.objects.length > 0 && card("Unreadable objects", null, unreadable(survey)),
+      survey && card("Durability", null, durability(survey)),
       card("Tiers", null, tiers(storage)),
       card("Redundancy", null, redundancy(storage)),
       card("Disks", null, disks(storage)),
@@ -46,6 +50,24 @@ export function storagePage({ region = state.topology.region }) {
     live(render, POLL_MS),
   ];
 }
+
+export const survives = ({ failure_tolerance: failures = null }) =>
+  failures === null ? "–" : count(failures, "more node failure");
+
+const durability = (survey) =>
+  table(survey.durability.data, {
+    Data: ({ kind, placement }) => h("strong", words(kind), placement && ` (${placement})`),
+    State: (data) => badge(data.state),
+    Survives: survives,
+    Rebuilding: ({ rebuilding, total }) =>
+      rebuilding > 0 ? meter(total - rebuilding, total, `${number(rebuilding)} left`) : "–",
+  });
+
+const unreadable = (survey) =>
+  table(survey.objects, {
+    Object: ({ bucket, key, version }) => h("code", `${bucket}/${key} (${version ?? "upload"})`),
+    State: (object) => badge(object.state),
+  });
 
 const tiers = (storage) =>
   table(storage.tiers, {

@@ -207,6 +207,7 @@ const TONES = {
     "full",
     "pending",
     "restarting",
+    "reduced",
   ],
   bad: [
     "unhealthy",
@@ -214,6 +215,9 @@ const TONES = {
     "down",
     "quarantined",
     "evicting",
+    "at_risk",
+    "unavailable",
+    "lost",
     "failed",
     "read_only",
     "failing",

@@ -55,6 +55,10 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
             "force",
             "If `true`, evicts the region even if it is reachable or a majority of regions is not",
         ),
+        Text(
+            "abandon_objects",
+            "If `true`, evicts the region even if it may have the only copy of some objects",
+        ),
         Text("dry_run", "If `true`, checks the request and changes nothing"),
     ])
     .responses(
@@ -181,10 +185,17 @@ async fn cancel(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 
 async fn evict(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let (region, successor) = (path::region(http.params[0])?, successor(http)?);
-    let (is_forced, deadline) = (http.query.flag("force")?, regions::deadline(api, http)?);
+    let is_forced = http.query.flag("force")?;
     if is_forced {
         Box::pin(api.placements.check_eviction(region)).await?;
+    } else if !http.query.flag("abandon_objects")? {
+        api.departures.check_eviction(region, successor, false).await?;
+        api.node_admin
+            .surveyor
+            .guard_abandonment(Some(region), "--abandon-objects")
+            .await?;
     }
+    let deadline = regions::deadline(api, http)?;
     if !http.query.flag("dry_run")? {
         api.departures
             .evict(region, successor, is_forced, deadline)

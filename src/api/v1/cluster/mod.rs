@@ -12,6 +12,7 @@ pub(crate) mod consumers;
 pub(crate) mod departures;
 pub(crate) mod digest;
 pub(crate) mod dns;
+pub(crate) mod durability;
 pub(crate) mod encryption;
 pub(crate) mod erasures;
 pub(crate) mod keys;
@@ -48,6 +49,8 @@ use crate::api::state::ClusterApi;
 use crate::api::{path, responses};
 use crate::model::consensus::NodeChange;
 use crate::model::limits;
+
+const FORCE: Parameter = Text("force", "If `true`, proceeds even if that endangers data");
 
 pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
@@ -213,6 +216,31 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     )
     .responses(200, "The nodes", json::<nodes::Nodes>()),
     Endpoint::new(
+        Get,
+        "/v1/cluster/durability",
+        "Returns the number of further failures that this region's data can survive, and the \
+         objects that cannot be read.",
+        Handler::Operators("durability.get", |api, http| Box::pin(durability::get(api, http))),
+    )
+    .query(&[Text(
+        "fresh",
+        "If `true`, waits for a new survey, however long it takes",
+    )])
+    .responses(200, "The redundancy", json::<durability::RegionDurability>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/durability/check",
+        "Surveys this region, and reports whether nodes or disks can be stopped or destroyed safely.",
+        Handler::Operators("durability.check", |api, http| {
+            Box::pin(durability::check(api, http))
+        }),
+    )
+    .query(&[
+        Text("action", "`stop` or `destroy`"),
+        Text("targets", "Comma-separated nodes, or object disks as `NODE:PATH`"),
+    ])
+    .responses(200, "The verdict", json::<durability::SafetyVerdict>()),
+    Endpoint::new(
         Post,
         "/v1/cluster/nodes/{node}/add",
         "Adds a node listed in regions.toml to this region, or reactivates a drained node. The \
@@ -235,6 +263,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
             Box::pin(nodes::change(api, http, NodeChange::Drain))
         }),
     )
+    .query(&[FORCE])
     .responses(
         204,
         "The change is committed, or was already in effect",
@@ -246,10 +275,13 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Removes a node from this region, whether or not it is running.",
         Handler::Operators("node.remove", |api, http| Box::pin(nodes::remove(api, http))),
     )
-    .query(&[Text(
-        "fewer_replicas",
-        "If `true`, removes the node even if that leaves partitions under-replicated",
-    )])
+    .query(&[
+        FORCE,
+        Text(
+            "fewer_replicas",
+            "If `true`, removes the node even if that leaves partitions under-replicated",
+        ),
+    ])
     .responses(
         204,
         "The change is committed, or was already in effect",
@@ -263,6 +295,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("node.recover", |api, http| Box::pin(recovery::recover(api, http))),
     )
     .query(&[
+        FORCE,
         Text("lost", "Comma-separated names of all lost nodes"),
         Text(
             "confirm",

@@ -20,7 +20,8 @@ pub(crate) struct Nodes {
     /// Number of partitions, including those of the region's placements.
     pub(crate) partitions: u16,
     /// Number of partitions that have reached their target membership, as seen by this node. A
-    /// membership change is complete when this equals `partitions`.
+    /// membership change is complete when this equals `partitions`, and
+    /// `/v1/cluster/durability?fresh=true` reports no data as `rebuilding`.
     pub(crate) settled: u16,
     /// The nodes, sorted by name.
     pub(crate) nodes: Vec<RegionNode>,
@@ -130,6 +131,9 @@ pub(super) async fn remove(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResu
 /// Adds, drains or removes the node named in the request path.
 pub(super) async fn change(api: &ClusterApi, http: &HttpRequest<'_>, change: NodeChange) -> HttpResult {
     let node = path::node(http.params[0])?;
+    if change != NodeChange::Add && !http.query.flag("force")? {
+        Box::pin(api.node_admin.surveyor.guard_change(node, change)).await?;
+    }
     api.node_admin.change_node(node, change).await?;
     Ok(responses::no_content())
 }

@@ -81,6 +81,11 @@ pub(super) async fn recover(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
         ))
     })?;
     let executed = http.query.flag("confirm")?;
+    if executed && !http.query.flag("force")? {
+        // An invalid request gets its own error first.
+        api.node_admin.recover(&lost, true).await?;
+        api.node_admin.surveyor.guard_abandonment(None, "--force").await?;
+    }
     let recovery = api.node_admin.recover(&lost, !executed).await?;
     let regions = |others: &OtherRegions, is_wanted: bool| {
         let selected = others

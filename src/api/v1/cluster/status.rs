@@ -8,6 +8,7 @@ use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::ClusterApi;
 use crate::api::v1::cluster::remote_region;
+use crate::health::durability::DurabilityReport;
 use crate::health::overview::{self, RegionNodeStatus};
 use crate::health::problems::{HealthProblem, problems};
 use crate::health::status::{PlacementStatus, RequestTotals, ResyncStatus, StatusView};
@@ -38,6 +39,10 @@ pub(crate) struct Status {
     reasons: Vec<String>,
     /// The reasons and other conditions that need attention, each with its remedy.
     problems: Vec<HealthProblem>,
+    /// The redundancy of the region's data as of the latest survey; absent if `region` selects
+    /// another region.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    durability: Option<DurabilityReport>,
     /// The node's data volume; null if it cannot be measured.
     disk: Option<DiskSpace>,
     /// Null unless the node is resyncing.
@@ -159,10 +164,26 @@ struct Peer {
     last_error: Option<String>,
 }
 
+impl Status {
+    /// Adds the report, whose problems replace the health reasons that repeat them.
+    fn add_durability(&mut self, report: DurabilityReport) {
+        let is_repeated = |reason: &str| {
+            report
+                .problems
+                .iter()
+                .any(|problem| reason.ends_with(&problem.summary))
+        };
+        self.problems.retain(|problem| !is_repeated(&problem.summary));
+        self.problems.extend_from_slice(&report.problems);
+        self.durability = Some(report);
+    }
+}
+
 impl From<StatusView> for Status {
     fn from(view: StatusView) -> Self {
         Self {
             problems: problems(&view),
+            durability: None,
             disk: view.disk,
             resync: view.resync,
             requests: view.requests,
@@ -258,9 +279,13 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
         Some(remote) => remote,
         None => (api.identity.region, api.inspector.status()),
     };
+    let mut status = Status::from(status);
+    if region == api.identity.region {
+        status.add_durability(api.inspector.status.checker.durability_report());
+    }
     Ok(responses::with_region(
         api.identity.region,
         region,
-        responses::json(&Status::from(status)),
+        responses::json(&status),
     ))
 }

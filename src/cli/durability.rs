@@ -1,0 +1,227 @@
+//! `atoll node check`, and the display of a region's redundancy that other commands share.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use indicatif::ProgressBar;
+use tokio::time::{Instant, sleep};
+
+use crate::cli::client::{Client, ClientError};
+use crate::cli::client_command::Context;
+use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::nodes::POLL_INTERVAL;
+use crate::cli::text;
+use crate::health::durability::{DataDurability, DurabilityReport};
+use crate::model::durability::DurabilityState;
+use crate::model::health::Subject;
+
+/// Client-side timeout for a request that surveys all data of a region.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Time for which a waiting command tolerates an endpoint that is restarting.
+const RETRY_PERIOD: Duration = Duration::from_secs(30);
+
+/// The operation to check.
+#[derive(Debug, Clone, Copy, ValueEnum, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+enum Action {
+    /// The targets return with their data, as in a restart or an upgrade
+    Stop,
+    /// The targets lose their data permanently
+    Destroy,
+}
+
+/// Arguments of `node check`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Surveys the copies that the nodes of the endpoint's region hold now, including those of placements. The exit code is 0 only if the operation is safe for all targets together.
+
+Examples:
+  atoll node check stop us-east-2 --wait && systemctl restart atoll
+  atoll node check destroy us-east-2 us-east-5
+  atoll node check destroy us-east-2:/mnt/hdd1"
+)]
+pub(crate) struct CheckArgs {
+    /// The planned operation
+    #[arg(value_enum)]
+    action: Action,
+    /// Nodes, or object disks as NODE:PATH
+    #[arg(required = true, value_name = "TARGET")]
+    targets: Vec<String>,
+    /// Repeat the check until the operation is safe
+    #[arg(long)]
+    wait: bool,
+}
+
+/// Returns a client whose requests may take as long as a survey.
+pub(super) fn survey_client(context: &Context) -> Result<Client, CliError> {
+    let endpoint = context.connection.nodes().swap_remove(0);
+    Ok(Client::with_timeout(
+        endpoint,
+        &context.connection.options,
+        SURVEY_TIMEOUT,
+    )?)
+}
+
+/// Shows a spinner on a terminal until a survey has finished.
+pub(super) async fn with_spinner<T>(survey: impl Future<Output = T>) -> T {
+    let spinner = ProgressBar::new_spinner().with_message("checking the redundancy of the region's data");
+    spinner.enable_steady_tick(POLL_INTERVAL);
+    let result = survey.await;
+    spinner.finish_and_clear();
+    result
+}
+
+/// Paces a series of surveys, and prints each change of their outcome.
+struct Progress {
+    last_message: String,
+    resumed_at: Instant,
+}
+
+impl Progress {
+    fn new() -> Self {
+        Self {
+            last_message: String::new(),
+            resumed_at: Instant::now(),
+        }
+    }
+
+    /// Pauses for as long as the last survey took, which leaves the disks time for repairs.
+    async fn pause(&mut self, message: String) {
+        if message != self.last_message {
+            note(&text::escape_lines(&message));
+            self.last_message = message;
+        }
+        sleep(self.resumed_at.elapsed().max(POLL_INTERVAL)).await;
+        self.resumed_at = Instant::now();
+    }
+}
+
+/// Runs `node check`.
+pub(super) async fn check(args: CheckArgs, context: &mut Context) -> Result<Outcome, CliError> {
+    let client = survey_client(context)?;
+    let action = args.action.to_string();
+    let operation = format!("{action} {}", args.targets.join(", "));
+    let mut progress = Progress::new();
+    let mut responded_at = Instant::now();
+    loop {
+        let (raw, verdict) = match with_spinner(client.check_safety(&action, &args.targets)).await {
+            Err(error) if args.wait && is_transient(&error) && responded_at.elapsed() < RETRY_PERIOD => {
+                progress
+                    .pause(format!("waiting for the endpoint: {}", error.reason()))
+                    .await;
+                continue;
+            }
+            response => response?,
+        };
+        responded_at = Instant::now();
+        if verdict.safe {
+            context.show(&raw, &format!("it is safe to {operation}"))?;
+            return Ok(Outcome::Success);
+        }
+        let advice = match remaining_work(&verdict.durability) {
+            Some(work) if args.wait => work,
+            Some(work) => format!("{work}; pass --wait to wait for it"),
+            None => "no repair is in progress: start the stopped nodes, add a node, or drain the disk first"
+                .to_owned(),
+        };
+        let message = format!(
+            "it is NOT safe to {operation}:\n  {}\n{advice}",
+            verdict.reasons.join("\n  ")
+        );
+        if !args.wait {
+            context.show(&raw, &message)?;
+            return Ok(Outcome::Negative);
+        }
+        progress.pause(message).await;
+    }
+}
+
+fn is_transient(error: &ClientError) -> bool {
+    !matches!(error, ClientError::Rejected { problem, .. } if problem.code != "unavailable")
+}
+
+/// Returns whether the node runs a release that has no durability endpoint.
+pub(super) fn is_unsupported(error: &ClientError) -> bool {
+    matches!(error, ClientError::Rejected { problem, .. } if problem.code == "not_found")
+}
+
+/// Waits until the region has rebuilt all copies that it can, and prints the resulting redundancy.
+pub(super) async fn wait_until_rebuilt(context: &Context) -> Result<DurabilityReport, CliError> {
+    let client = survey_client(context)?;
+    let mut progress = Progress::new();
+    loop {
+        let surveyed = with_spinner(client.survey_durability()).await.map_err(|error| {
+            CliError::Input(format!(
+                "the membership has changed, but this endpoint cannot confirm that the data is rebuilt \
+                 ({}): run `atoll node check` against an upgraded member before you stop any node",
+                error.reason()
+            ))
+        })?;
+        match remaining_work(&surveyed.durability) {
+            Some(work) => progress.pause(work).await,
+            None if surveyed.durability.state == DurabilityState::Unknown => {
+                progress.pause("the redundancy is not known yet".to_owned()).await;
+            }
+            None => {
+                note(&describe(&surveyed.region, &surveyed.durability));
+                return Ok(surveyed.durability);
+            }
+        }
+    }
+}
+
+fn label(data: &DataDurability) -> String {
+    match data.placement {
+        Some(placement) => format!("{} of placement {placement}", data.kind),
+        None => data.kind.to_string(),
+    }
+}
+
+/// Describes the repairs in progress, if there are any.
+pub(super) fn remaining_work(report: &DurabilityReport) -> Option<String> {
+    let pending = report.data.iter().filter(|data| data.rebuilding > 0);
+    let parts: Vec<String> = pending
+        .map(|data| {
+            let unit = if data.kind == Subject::Rows {
+                "partition"
+            } else {
+                "chunk"
+            };
+            format!(
+                "{} ({} of {} left)",
+                label(data),
+                text::count(data.rebuilding),
+                text::plural(data.total, unit)
+            )
+        })
+        .collect();
+    (!parts.is_empty()).then(|| format!("rebuilding {}", parts.join(", ")))
+}
+
+/// Renders a region's failure tolerance, followed by its repairs and problems.
+pub(super) fn describe(region: &str, report: &DurabilityReport) -> String {
+    let headline = match (report.state, report.failure_tolerance) {
+        (DurabilityState::Lost, _) => "DATA IS LOST".to_owned(),
+        (DurabilityState::Unavailable, _) => "DATA IS UNAVAILABLE".to_owned(),
+        (_, None) => "the redundancy is not known yet".to_owned(),
+        (DurabilityState::Complete, Some(0)) => "no redundancy within the region".to_owned(),
+        (_, Some(count)) => format!(
+            "the data survives {}",
+            text::plural(count as u64, "more node failure")
+        ),
+    };
+    let kinds = report.data.iter().map(|data| match data.failure_tolerance {
+        Some(count) if data.state <= DurabilityState::Reduced => format!("{}: {count}", label(data)),
+        _ => format!("{}: {}", label(data), data.state.to_string().replace('_', " ")),
+    });
+    let mut lines = vec![format!(
+        "region {region}: {headline} ({})",
+        kinds.collect::<Vec<_>>().join(", ")
+    )];
+    lines.extend(remaining_work(report));
+    for problems in report.problems.chunk_by(|a, b| a.remedy == b.remedy) {
+        lines.extend(problems.iter().map(|problem| problem.summary.clone()));
+        lines.push(format!("  {}", problems[0].remedy));
+    }
+    text::escape_lines(&lines.join("\n  ")).into_owned()
+}

@@ -1,0 +1,128 @@
+//! The part of `atoll status` that shows each region's redundancy and names unreadable objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+
+use super::NodeReport;
+use crate::api::v1::cluster::durability::{RegionDurability, UnreadableObject};
+use crate::cli::client::{Client, ClientError};
+use crate::cli::survey::SurveyTarget;
+use crate::cli::{durability, missing_objects, text};
+use crate::health::durability::DataDurability;
+use crate::model::durability::DurabilityState;
+use crate::model::health::Subject;
+
+/// The redundancy of each region that responded.
+pub(super) struct Redundancy(BTreeMap<String, Result<RegionDurability, ClientError>>);
+
+impl Redundancy {
+    /// Queries one node of each region in `reports`.
+    pub(super) async fn fetch(nodes: &[SurveyTarget], reports: &[NodeReport]) -> Self {
+        let mut candidates = BTreeMap::<String, Vec<Client>>::new();
+        for report in reports {
+            let node = nodes.iter().find(|node| node.endpoint.url == report.endpoint.url);
+            if let (Some(node), Ok((_, status))) = (node, &report.result) {
+                let clients = candidates.entry(status.region.clone()).or_default();
+                // An unhealthy node may be isolated from the rest of its region.
+                let index = if status.state == "unhealthy" {
+                    clients.len()
+                } else {
+                    0
+                };
+                clients.insert(index, node.client.in_region(&status.region));
+            }
+        }
+        let queries = candidates.into_iter().map(|(region, clients)| async move {
+            let mut last = None;
+            for client in clients {
+                match fetch_region(&client).await {
+                    Ok(found) if found.durability.state != DurabilityState::Unknown => {
+                        return Some((region, Ok(found)));
+                    }
+                    Err(error) if durability::is_unsupported(&error) => {}
+                    result => last = Some(result),
+                }
+            }
+            Some((region, last?))
+        });
+        Self(join_all(queries).await.into_iter().flatten().collect())
+    }
+
+    /// Returns whether data is lost, or object data is on no reachable node.
+    pub(super) fn has_unreadable_data(&self) -> bool {
+        self.0
+            .values()
+            .flatten()
+            .flat_map(|region| &region.durability.data)
+            .any(is_unreadable)
+    }
+
+    /// Adds the results for its region to the JSON report of a node.
+    pub(super) fn extend_json(&self, report: &mut Value) {
+        let region = report["region"].as_str().and_then(|region| self.0.get(region));
+        if let (Some(Ok(region)), Some(status)) = (region, report.get_mut("status")) {
+            status["durability"] = json!(region.durability);
+            status["unreadable_objects"] = json!(region.objects);
+        }
+    }
+
+    /// Renders a section that starts with a blank line, or nothing if no region has responded.
+    pub(super) fn render(&self) -> String {
+        let mut lines = Vec::new();
+        for (name, result) in &self.0 {
+            match result {
+                Ok(region) => {
+                    lines.push(durability::describe(name, &region.durability));
+                    lines.extend(region.objects.iter().map(describe_object));
+                    if !region.objects.is_empty() {
+                        lines.push(
+                            "  This list can be incomplete. `atoll verify` lists all objects.".to_owned(),
+                        );
+                    }
+                }
+                Err(error) => {
+                    let line = format!("region {name}: the redundancy is unknown: {}", error.reason());
+                    lines.push(text::escape(&line).into_owned());
+                }
+            }
+        }
+        if lines.is_empty() {
+            String::new()
+        } else {
+            format!("\n\n{}", lines.join("\n"))
+        }
+    }
+}
+
+fn is_unreadable(data: &DataDurability) -> bool {
+    data.state == DurabilityState::Lost
+        || (data.state == DurabilityState::Unavailable && data.kind != Subject::Rows)
+}
+
+async fn fetch_region(client: &Client) -> Result<RegionDurability, ClientError> {
+    let mut region = client.durability().await?;
+    let affected = region.durability.data.iter().filter(|data| is_unreadable(data));
+    for placement in affected
+        .filter_map(|data| data.placement)
+        .collect::<BTreeSet<_>>()
+    {
+        // A placement that forbids transit reveals its keys only within its regions.
+        if let Ok(placed) = client.in_placement(Some(placement)).durability().await {
+            region.objects.extend(placed.objects);
+        }
+    }
+    Ok(region)
+}
+
+fn describe_object(object: &UnreadableObject) -> String {
+    let state = if object.state == DurabilityState::Lost {
+        "LOST"
+    } else {
+        "unavailable"
+    };
+    let version = object.version.as_deref().unwrap_or("(incomplete upload)");
+    let name = missing_objects::name(&text::escape(&object.bucket), &object.key, &text::escape(version));
+    format!("  {state}  {name}")
+}

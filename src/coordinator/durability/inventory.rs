@@ -1,0 +1,234 @@
+//! Queries the contents of a node in this region. A node of release 1.0.0 receives equivalent older
+//! requests, so that surveys work during a rolling upgrade.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use crate::coordinator::local_chunks::LocalChunks;
+use crate::health::checker::HealthChecker;
+use crate::model::chunk::ChunkId;
+use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
+use crate::model::ids::{NodeId, PartitionId};
+use crate::model::limits;
+use crate::model::record::RowId;
+use crate::model::storage_report::StorageReport;
+use crate::region::{CallKind, RaftHandles};
+use crate::storage::{Database, needed_after, rows_needing};
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::peer_node::PeerNode;
+use crate::topology::peer_regions::PeerRegions;
+use crate::wire::durability::{DurabilityRequest, HeldPartitions, NodeReport};
+use crate::wire::packs::{PackRequest, Survey};
+use crate::wire::requests::{ChunkRequest, DepartureRequest, PeerRequest, decode_response, encode_response};
+
+const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
+/// Time after which a replica that has not caught up counts as outdated. Covers an election.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of unreadable object versions that a survey names. `atoll verify` lists all of them.
+pub(super) const NAMES_MAX: usize = 100;
+
+/// Chunk IDs in ascending order, and the cursor of the next page.
+pub(super) type Page = (Vec<ChunkId>, Option<ChunkId>);
+
+/// Sends and serves [`DurabilityRequest`]s.
+pub(crate) struct Inventory {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) database: Database,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) health_checker: Arc<HealthChecker>,
+    /// `None` in a single-node region.
+    pub(crate) raft: Option<RaftHandles>,
+    pub(crate) local_chunks: Arc<LocalChunks>,
+}
+
+impl Inventory {
+    /// Serves a request from a node of this region.
+    pub(crate) async fn handle(&self, request: DurabilityRequest) -> Bytes {
+        let response = match request {
+            DurabilityRequest::Report => Ok(success(&self.local_report())),
+            DurabilityRequest::Partitions => Ok(success(&self.local_partitions().await)),
+            DurabilityRequest::References(after) => {
+                self.database
+                    .run(move |store| respond(needed_after(store, after)))
+                    .await
+            }
+            DurabilityRequest::Referrers(ids) => {
+                self.database
+                    .run(move |store| respond(rows_needing(store, &ids, NAMES_MAX)))
+                    .await
+            }
+        };
+        response.unwrap_or_else(|error| encode_response(&Err::<(), RegionError>(error.into())))
+    }
+
+    fn local_report(&self) -> NodeReport {
+        let cache = &self.health_checker.durability;
+        NodeReport {
+            uptime: cache.created_at.elapsed(),
+            conditions: self.health_checker.conditions.all(),
+            survey: cache
+                .survey()
+                .map(|survey| ((*survey.result).clone(), survey.started_at.elapsed())),
+        }
+    }
+
+    async fn local_partitions(&self) -> HeldPartitions {
+        let ids: Vec<PartitionId> = self
+            .identity
+            .partitions
+            .ids()
+            .filter(|id| self.groups.holds(*id))
+            .collect();
+        let catch_ups: Vec<_> = ids.iter().map(|id| self.catch_up(*id)).collect();
+        let mut partitions = HeldPartitions::default();
+        for (is_current, id) in join_all(catch_ups).await.into_iter().zip(ids) {
+            let is_running = self
+                .health_checker
+                .partitions
+                .read(id, |view| view.stopped.is_none());
+            if is_running && self.groups.holds(id) {
+                partitions.held.insert(id);
+                if is_current {
+                    partitions.current.insert(id);
+                }
+            }
+        }
+        partitions
+    }
+
+    /// Tries to bring the local replica of a partition up to date, and returns whether it is.
+    pub(super) async fn catch_up(&self, partition: PartitionId) -> bool {
+        let Some(raft) = &self.raft else { return true };
+        let caught_up = timeout(
+            CATCH_UP_TIMEOUT,
+            Box::pin(raft.reads.catch_up_with_leader(partition)),
+        );
+        matches!(caught_up.await, Ok(Ok(())))
+    }
+
+    /// Returns the members that the failure detector does not suspect, including this node.
+    pub(super) fn reachable(&self) -> BTreeSet<NodeId> {
+        let others = self.raft.iter().flat_map(|raft| raft.router.reachable_peers());
+        others.chain([self.identity.node]).collect()
+    }
+
+    /// Returns the members that are not being removed.
+    pub(super) fn staying(&self) -> BTreeSet<NodeId> {
+        match &self.raft {
+            Some(raft) => raft.router.staying_nodes().into_iter().collect(),
+            None => [self.identity.node].into(),
+        }
+    }
+
+    /// Returns whether a node can decode a [`DurabilityRequest`].
+    pub(super) fn is_supported_by(&self, node: NodeId) -> bool {
+        let release = self.peers.levels.release_of(&self.peer(node));
+        node == self.identity.node || release.is_some_and(|release| release.supported >= FeatureLevel::V3)
+    }
+
+    fn peer(&self, node: NodeId) -> PeerNode {
+        PeerNode {
+            region: self.identity.region,
+            node,
+        }
+    }
+
+    /// Returns `None` if the node does not respond, or responds with an error.
+    async fn call<T: DeserializeOwned>(&self, node: NodeId, request: PeerRequest) -> Option<T> {
+        let response = async {
+            match request {
+                PeerRequest::Durability(_) if !self.is_supported_by(node) => None,
+                _ if node != self.identity.node => {
+                    let router = &self.raft.as_ref()?.router;
+                    router
+                        .call(node, CallKind::AnyReplica, request.encode(), TIMEOUT)
+                        .await
+                        .ok()
+                }
+                PeerRequest::Durability(request) => Some(self.handle(request).await),
+                PeerRequest::Packs(request) => Some(self.local_chunks.packs.region.handle(*request).await),
+                PeerRequest::Chunks(request) => Some(
+                    self.local_chunks
+                        .handle_chunk_request(&self.peer(node), request)
+                        .await,
+                ),
+                _ => None,
+            }
+        };
+        let response = timeout(TIMEOUT, Box::pin(response)).await.ok()??;
+        decode_response::<Result<T, RegionError>>(&response).ok()?.ok()
+    }
+
+    pub(super) async fn report(&self, node: NodeId) -> Option<NodeReport> {
+        self.call(node, PeerRequest::Durability(DurabilityRequest::Report))
+            .await
+    }
+
+    pub(super) async fn storage(&self, node: NodeId) -> Option<StorageReport> {
+        self.call(node, PeerRequest::Packs(Box::new(PackRequest::Report)))
+            .await
+    }
+
+    pub(super) async fn partitions(&self, node: NodeId) -> Option<HeldPartitions> {
+        if self.is_supported_by(node) {
+            return self
+                .call(node, PeerRequest::Durability(DurabilityRequest::Partitions))
+                .await;
+        }
+        let request = PackRequest::Survey {
+            chunks: Vec::new(),
+            is_linearizable: true,
+        };
+        let survey: Survey = self.call(node, PeerRequest::Packs(Box::new(request))).await?;
+        Some(HeldPartitions {
+            held: survey.complete,
+            current: survey.complete,
+        })
+    }
+
+    /// Lists the chunks that a node's rows reference. An old node omits its missing chunks.
+    pub(super) async fn references(&self, node: NodeId, after: Option<ChunkId>) -> Option<Page> {
+        if self.is_supported_by(node) {
+            return self
+                .call(
+                    node,
+                    PeerRequest::Durability(DurabilityRequest::References(after)),
+                )
+                .await;
+        }
+        let (stored, next): Page = self
+            .call(node, PeerRequest::Departure(DepartureRequest::Chunks(after)))
+            .await?;
+        Some((self.chunks(node, ChunkRequest::Referenced(stored)).await?, next))
+    }
+
+    pub(super) async fn chunks<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: ChunkRequest,
+    ) -> Option<Vec<T>> {
+        self.call(node, PeerRequest::Chunks(request)).await
+    }
+
+    pub(super) async fn referrers(&self, node: NodeId, ids: Vec<ChunkId>) -> Option<BTreeSet<RowId>> {
+        self.call(node, PeerRequest::Durability(DurabilityRequest::Referrers(ids)))
+            .await
+    }
+}
+
+fn success(value: &impl serde::Serialize) -> Bytes {
+    encode_response(&Ok::<_, RegionError>(value))
+}
+
+fn respond(result: Result<impl serde::Serialize, impl std::fmt::Display>) -> Bytes {
+    encode_response(&result.map_err(|error| RegionError::unavailable(error.to_string())))
+}

@@ -1,0 +1,266 @@
+//! Runs surveys on demand, and checks operator commands against their results.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, join_all};
+use tokio::time::{Instant, timeout};
+
+use crate::coordinator::chunk_replicator::ChunkReplicator;
+use crate::coordinator::durability::census::{Census, CensusError};
+use crate::coordinator::durability::inventory::Inventory;
+use crate::health::durability::DatedSurvey;
+use crate::model::consensus::NodeChange;
+use crate::model::durability::{Check, Intent};
+use crate::model::errors::RegionError;
+use crate::model::health::Subject;
+use crate::model::ids::{NodeId, RegionId};
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::placement::PlacementName;
+use crate::model::storage_report::DiskState;
+use crate::topology::counterparts::Counterparts;
+use crate::wire::durability::SurveyResult;
+
+/// Time for which a status request waits for a new survey before it returns the previous result.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of chunks above which a status request starts no survey, because it would time out.
+const REFRESH_CHUNKS_MAX: u64 = 50_000;
+
+/// The result of a survey, and the reasons against the operation that it checked.
+type Surveyed = Result<(Arc<SurveyResult>, Vec<String>), RegionError>;
+
+/// Surveys one engine, and the placement engines that it hosts.
+pub(crate) struct Surveyor {
+    pub(crate) inventory: Arc<Inventory>,
+    pub(crate) chunk_replicator: Arc<ChunkReplicator>,
+    /// Empty in a placement engine.
+    pub(crate) surveyors: Arc<Counterparts<Surveyor>>,
+}
+
+impl Surveyor {
+    /// Surveys this engine and publishes the result. Starts over whenever a node fails.
+    pub(crate) fn survey(&self, check: Option<Check>) -> BoxFuture<'_, Surveyed> {
+        let survey = async move {
+            let mut excluded = BTreeSet::new();
+            loop {
+                if let Some(reason) = self.inventory.groups.expelled() {
+                    return Err(RegionError::unavailable(reason));
+                }
+                let started_at = Instant::now();
+                match Census::run(&self.inventory, &self.chunk_replicator, &excluded, check.clone()).await {
+                    Ok((result, reasons)) => {
+                        let result = Arc::new(result);
+                        self.publish(DatedSurvey {
+                            result: Arc::clone(&result),
+                            started_at,
+                        });
+                        return Ok((result, reasons));
+                    }
+                    Err(CensusError::NodeFailed(node)) => excluded.insert(node),
+                    Err(CensusError::Local(error)) => return Err(error),
+                };
+            }
+        };
+        survey.boxed()
+    }
+
+    /// Stores a survey for health reports, and starts any repair of stripes without delay.
+    pub(super) fn publish(&self, survey: DatedSurvey) {
+        let shards = survey.result.findings.tallies.get(&Subject::Shards);
+        let needs_repair = shards.is_some_and(|tally| tally.rebuilding > 0);
+        if self.inventory.health_checker.durability.publish(survey) && needs_repair {
+            self.inventory
+                .local_chunks
+                .packs
+                .region
+                .stats
+                .repair_needed
+                .notify_waiters();
+        }
+    }
+
+    /// Surveys this engine and the region's placements.
+    async fn survey_all(&self, check: Option<&Check>) -> Vec<(Option<PlacementName>, Surveyed)> {
+        let mut surveys = vec![self.survey(check.cloned())];
+        let mut names = vec![None];
+        for (placement, engine) in self
+            .surveyors
+            .expected(&self.inventory.peers, self.inventory.identity.region)
+        {
+            let name = placement.id.name;
+            let stopped = RegionError::unavailable(format!(
+                "the engine of placement {name} is not running on this node: see `atoll status`, or use another node"
+            ));
+            names.push(Some(name));
+            surveys.push(async move { engine.ok_or(stopped)?.survey(check.cloned()).await }.boxed());
+        }
+        names.into_iter().zip(join_all(surveys).await).collect()
+    }
+
+    /// Updates the results of all engines, however long that takes.
+    pub(crate) async fn refresh(&self) -> Result<(), RegionError> {
+        self.survey_all(None)
+            .await
+            .into_iter()
+            .try_for_each(|(_, surveyed)| surveyed.map(drop))
+    }
+
+    /// Updates the results if that is quick.
+    pub(crate) async fn try_refresh(&self) {
+        let report = self.inventory.health_checker.durability_report();
+        if report.data.iter().map(|data| data.total).sum::<u64>() <= REFRESH_CHUNKS_MAX {
+            let _ = timeout(REFRESH_TIMEOUT, self.refresh()).await;
+        }
+    }
+
+    /// Returns the reasons against an operation on `nodes` and on the `disks` of nodes. The
+    /// operation is safe if there are none.
+    ///
+    /// # Errors
+    /// Fails if a node or a disk does not exist in this region.
+    pub(crate) async fn check(
+        &self,
+        intent: Intent,
+        mut nodes: BTreeSet<NodeId>,
+        disks: &[(NodeId, &str)],
+    ) -> Result<Vec<String>, RegionError> {
+        let config = &self.inventory.local_chunks.packs.region.config;
+        let mut known = self.inventory.staying();
+        known.extend(config.nodes().iter().map(|node| node.id));
+        if let Some(node) = nodes
+            .iter()
+            .chain(disks.iter().map(|(node, _)| node))
+            .find(|node| !known.contains(node))
+        {
+            return Err(RegionError::NotFound(format!(
+                "{node} is not a node of region {}: check the name, and send the request to the node's region",
+                config.id
+            )));
+        }
+        let mut states = Vec::new();
+        for &(node, path) in disks {
+            states.push((node, self.disk_state(node, path).await?));
+            let listed = config.nodes().iter().filter(|listed| listed.id == node);
+            // Any other directory for object data is the data directory, which also has the rows.
+            if !listed
+                .flat_map(|listed| &listed.disks)
+                .any(|disk| Path::new(path).ends_with(&disk.path))
+            {
+                nodes.insert(node);
+            }
+        }
+        let mut check = Check::new(intent, nodes);
+        for (node, state) in states {
+            match state {
+                DiskState::Drained => {}
+                DiskState::Failed => check.add_failed_disk(),
+                _ => check.add_disk(node),
+            }
+        }
+        let mut all = Vec::new();
+        for (placement, surveyed) in self.survey_all(Some(&check)).await {
+            let prefix = placement
+                .map(|name| format!("placement {name}: "))
+                .unwrap_or_default();
+            match surveyed {
+                Ok((_, reasons)) => all.extend(reasons.iter().map(|reason| format!("{prefix}{reason}"))),
+                Err(error) if placement.is_none() => return Err(error),
+                Err(error) => all.push(format!("{prefix}the redundancy is unknown: {error}")),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns the state of a disk. The disks of an unreachable node count as failed.
+    async fn disk_state(&self, node: NodeId, path: &str) -> Result<DiskState, RegionError> {
+        let Some(report) = self.inventory.storage(node).await else {
+            return Ok(DiskState::Failed);
+        };
+        let matches: Vec<_> = report
+            .disks
+            .iter()
+            .filter(|disk| Path::new(&disk.path).ends_with(path))
+            .collect();
+        match matches[..] {
+            [disk] => Ok(disk.state),
+            _ => Err(RegionError::NotFound(format!(
+                "{node} has no disk {path}: use a path that `atoll storage status` lists"
+            ))),
+        }
+    }
+
+    /// Rejects a drain or a removal that would endanger data.
+    pub(crate) async fn guard_change(&self, node: NodeId, change: NodeChange) -> Result<(), RegionError> {
+        let staying = self.inventory.staying();
+        // The membership itself rejects or ignores a change of a non-member or of the last node.
+        if !staying.contains(&node) || staying.len() == 1 {
+            return Ok(());
+        }
+        // Report the obstacles that --force cannot override first.
+        if change != NodeChange::Drain {
+            self.inventory.local_chunks.packs.region.check_removal(node)?;
+        }
+        if let Some(raft) = &self.inventory.raft
+            && let Ok(Err(no_quorum)) =
+                timeout(REFRESH_TIMEOUT, raft.router.leader_of(SYSTEM_PARTITION)).await
+        {
+            return Err(no_quorum);
+        }
+        if staying.len() == 2 && change == (NodeChange::Remove { fewer_replicas: true }) {
+            return Err(RegionError::Conflict(format!(
+                "without {node}, this region would keep only one copy of its data: add another node \
+                 first, or pass --force to accept the risk"
+            )));
+        }
+        let reasons = self.check(Intent::Retire, [node].into(), &[]).await?;
+        if reasons.is_empty() {
+            return Ok(());
+        }
+        Err(RegionError::Conflict(format!(
+            "the region still depends on {node}, so nothing was changed: {}. Keep its disks, start \
+             all stopped nodes, and run `atoll node check stop {node} --wait`. If the node is \
+             permanently lost, pass --force to accept the risk",
+            reasons.join("; ")
+        )))
+    }
+
+    /// Rejects giving up unreachable nodes, or the `evicted` region, while they may have the only
+    /// copy of some data. `option` names the override.
+    pub(crate) async fn guard_abandonment(
+        &self,
+        evicted: Option<RegionId>,
+        option: &str,
+    ) -> Result<(), RegionError> {
+        let list = self.inventory.peers.list();
+        for (name, surveyed) in self.survey_all(None).await {
+            let placement = name.and_then(|name| list.placement(&name));
+            if placement
+                .zip(evicted)
+                .is_some_and(|(placement, region)| !placement.is_linked(&region))
+            {
+                continue;
+            }
+            let findings = &surveyed?.0.findings;
+            let regions = placement.map_or(list.linked().count(), |placement| {
+                placement.serving_regions().count()
+            });
+            let partitions = findings
+                .tallies
+                .get(&Subject::Rows)
+                .map_or(0, |rows| rows.unavailable);
+            let data = match findings.unavailable_chunks() {
+                0 if partitions == 0 || regions > 1 => continue,
+                0 => format!("{partitions} partitions"),
+                chunks => format!("{chunks} chunks of the objects that `atoll status` names"),
+            };
+            return Err(RegionError::Conflict(format!(
+                "no reachable node has {data}, so nothing was changed: start the unreachable nodes, \
+                 or pass {option} to continue without this data"
+            )));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,127 @@
+//! Decides whether nodes or disks can be taken away safely.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::model::durability::redundancy::{Elsewhere, Redundancy, quantity};
+use crate::model::health::Subject;
+use crate::model::ids::NodeId;
+
+/// The operation that an operator plans.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Intent {
+    /// The targets return with their data. Complete data may run without redundancy until then.
+    Stop,
+    /// The targets lose their data. All data must survive one more failure afterward.
+    Destroy,
+    /// The targets are drained or removed. Running nodes hand over their data first, and removing a
+    /// failed node must stay possible, because repair can depend on it.
+    Retire,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+enum Hazard {
+    #[strum(to_string = "cannot be read now, and may have no other copy")]
+    LastCopy,
+    #[strum(to_string = "would become unreadable in this region")]
+    Unreadable,
+    #[strum(to_string = "would have no quorum")]
+    NoQuorum,
+    #[strum(to_string = "would not survive another failure")]
+    Unprotected,
+}
+
+/// Collects the reasons against an operation.
+#[derive(Debug, Clone)]
+pub struct Check {
+    intent: Intent,
+    /// The nodes whose partition replicas are affected.
+    nodes: BTreeSet<NodeId>,
+    /// The nodes whose object data is affected.
+    stores: BTreeSet<NodeId>,
+    /// Nodes that are being removed, whose copies can disappear at any time.
+    departing: BTreeSet<NodeId>,
+    /// Whether the contents of a target are unknown, so that it may hold any missing copy.
+    has_unknown_target: bool,
+    hazards: BTreeMap<(Hazard, Subject), u64>,
+}
+
+impl Check {
+    /// Creates a check for whole nodes.
+    #[must_use]
+    pub fn new(intent: Intent, nodes: BTreeSet<NodeId>) -> Self {
+        Self {
+            intent,
+            stores: nodes.clone(),
+            nodes,
+            departing: BTreeSet::new(),
+            has_unknown_target: false,
+            hazards: BTreeMap::new(),
+        }
+    }
+
+    /// Adds an object disk, which is assumed to hold all object data of its node.
+    pub fn add_disk(&mut self, node: NodeId) {
+        self.stores.insert(node);
+    }
+
+    /// Adds a disk that cannot be read.
+    pub fn add_failed_disk(&mut self) {
+        self.has_unknown_target = true;
+    }
+
+    /// Sets the members that report their contents, and the nodes that are leaving or have left.
+    pub fn set_nodes(&mut self, responding: &BTreeSet<NodeId>, departing: BTreeSet<NodeId>) {
+        self.has_unknown_target |= !self.stores.is_subset(responding);
+        self.departing = departing;
+    }
+
+    pub fn add(&mut self, data: &Redundancy) {
+        if let Some(hazard) = self.hazard(data) {
+            *self.hazards.entry((hazard, data.subject)).or_default() += 1;
+        }
+    }
+
+    fn hazard(&self, data: &Redundancy) -> Option<Hazard> {
+        let targets = if data.subject == Subject::Rows {
+            &self.nodes
+        } else {
+            &self.stores
+        };
+        let may_hold = self.has_unknown_target && self.intent != Intent::Stop && data.is_degraded();
+        if data.elsewhere == Elsewhere::ColdStore || !(may_hold || data.is_on_any(targets)) {
+            return None;
+        }
+        if data.tolerance().is_none() {
+            // Data that is already lost must not block all maintenance.
+            let may_return = match data.elsewhere {
+                Elsewhere::Unknown => true,
+                Elsewhere::Nowhere => may_hold,
+                Elsewhere::OtherRegion | Elsewhere::ColdStore => false,
+            };
+            return may_return.then_some(Hazard::LastCopy);
+        }
+        let gone = targets | &self.departing;
+        let loses_quorum = data
+            .quorum
+            .as_ref()
+            .is_some_and(|quorum| quorum.spare(targets).is_none());
+        match (self.intent, data.tolerance_without(&gone)) {
+            (Intent::Retire, _) if !data.is_degraded() => None,
+            (_, None) => Some(Hazard::Unreadable),
+            (Intent::Stop | Intent::Destroy, _) if loses_quorum => Some(Hazard::NoQuorum),
+            (Intent::Stop, Some(0)) => data.is_degraded().then_some(Hazard::Unprotected),
+            (Intent::Destroy, Some(0)) => (data.target > 0).then_some(Hazard::Unprotected),
+            (Intent::Retire, Some(0)) => data.is_rebuilding.then_some(Hazard::Unprotected),
+            _ => None,
+        }
+    }
+
+    /// Describes the endangered data, worst first. Empty if the operation is safe.
+    #[must_use]
+    pub fn reasons(&self) -> Vec<String> {
+        let hazards = self.hazards.iter();
+        hazards
+            .map(|((hazard, subject), count)| format!("{} {hazard}", quantity(*subject, *count)))
+            .collect()
+    }
+}

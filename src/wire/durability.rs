@@ -1,0 +1,57 @@
+//! The requests with which a region's nodes survey their redundancy. They are sent only to nodes
+//! that support feature level 3.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::chunk::ChunkId;
+use crate::model::durability::Findings;
+use crate::model::health::Condition;
+use crate::model::ids::NodeId;
+use crate::model::partition_set::PartitionSet;
+use crate::model::record::RowId;
+
+/// A request to another node of the same region.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DurabilityRequest {
+    /// Returns a [`NodeReport`].
+    Report,
+    /// Returns the node's [`HeldPartitions`].
+    Partitions,
+    /// Returns the next page of the chunks that the node's rows reference, and the next cursor.
+    References(Option<ChunkId>),
+    /// Returns some of the rows that reference the chunks.
+    Referrers(Vec<ChunkId>),
+}
+
+/// The partition replicas on one node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldPartitions {
+    pub held: PartitionSet,
+    /// The replicas that have applied everything that was committed before the request.
+    pub current: PartitionSet,
+}
+
+/// The result of a survey of one engine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SurveyResult {
+    pub findings: Findings,
+    /// The members whose copies were counted.
+    pub nodes: BTreeSet<NodeId>,
+    /// Some of the object versions whose data is lost.
+    pub lost: BTreeSet<RowId>,
+    /// Some of the object versions whose data only unreachable nodes may have.
+    pub unavailable: BTreeSet<RowId>,
+}
+
+/// The state that a node shares with the other nodes of its region.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// Time since the node started or reloaded its configuration.
+    pub uptime: Duration,
+    pub conditions: Vec<Condition>,
+    /// The node's latest survey, and the time since that survey started.
+    pub survey: Option<(SurveyResult, Duration)>,
+}

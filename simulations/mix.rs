@@ -367,6 +367,7 @@ impl Mix {
         if let Some(grace) = self.garbage_grace {
             // Set directly, because the value is below the minimum that the parser accepts.
             cluster.objects.garbage_grace = grace;
+            cluster.objects.quarantine = grace;
         }
         cluster
     }

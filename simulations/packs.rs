@@ -180,8 +180,11 @@ fn check_settled(world: &World, region: RegionId) -> Result<(), String> {
     let sites = world.sites_of(region);
     let packs = catalog(world, sites[0]);
     let is_complete = |pack: &Pack| pack.shards().iter().all(|shard| exists(world, region, shard));
-    let is_unsettled =
-        |pack: &&Pack| pack.revision == 1 || pack.is_moving || (pack.is_active() && !is_complete(pack));
+    let is_unsettled = |pack: &&Pack| {
+        matches!(pack.state, PackState::Writing(_))
+            || pack.is_moving
+            || (pack.is_active() && !is_complete(pack))
+    };
     if let Some(pack) = packs.iter().find(is_unsettled) {
         return Err(format!("{region} has not finished or repaired {pack:?}"));
     }

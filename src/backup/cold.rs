@@ -15,9 +15,10 @@ use tokio::task::spawn_blocking;
 use crate::backup::error::BackupError;
 use crate::backup::target::Target;
 use crate::config::{BackupLocation, BackupTarget};
-use crate::model::chunk::ChunkId;
+use crate::model::chunk::{Chunk, ChunkId};
 use crate::model::ids::{ClusterName, RegionId};
-use crate::ports::cold::{ColdError, ColdStore};
+use crate::model::pack::Extent;
+use crate::ports::cold::{ColdError, ColdStore, parse_records};
 
 const LENGTH_BYTES: usize = size_of::<u32>();
 
@@ -88,6 +89,18 @@ impl ColdStore for S3ColdStore {
         let opening = spawn_blocking(move || target.open_blob(&name, range.start.into(), &stored));
         let record = opening.await.map_err(unavailable)??;
         Ok(record.slice(ChunkId::BYTES.min(record.len())..))
+    }
+
+    async fn read_all(&self, path: &str) -> Result<Vec<(Chunk, Extent)>, ColdError> {
+        let object = self.0.get(path, None).await?;
+        let target = self.0.clone();
+        let name = path.to_owned();
+        let parse = move || {
+            parse_records(&object, |offset, record| {
+                Ok(target.open_blob(&name, offset.into(), record)?)
+            })
+        };
+        spawn_blocking(parse).await.map_err(unavailable)?
     }
 
     async fn exists(&self, path: &str) -> Result<bool, ColdError> {

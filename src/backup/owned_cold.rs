@@ -13,7 +13,8 @@ use crate::backup::error::BackupError;
 use crate::backup::sites::Sites;
 use crate::backup::target::Target;
 use crate::health::conditions::Conditions;
-use crate::model::chunk::ChunkId;
+use crate::model::chunk::{Chunk, ChunkId};
+use crate::model::pack::Extent;
 use crate::ports::cold::{ColdError, ColdStore};
 
 /// A cold store that proves its ownership before every write and every deletion.
@@ -68,6 +69,10 @@ impl ColdStore for OwnedColdStore {
 
     async fn read(&self, path: &str, range: Range<u32>) -> Result<Bytes, ColdError> {
         self.inner.read(path, range).await
+    }
+
+    async fn read_all(&self, path: &str) -> Result<Vec<(Chunk, Extent)>, ColdError> {
+        self.inner.read_all(path).await
     }
 
     async fn exists(&self, path: &str) -> Result<bool, ColdError> {

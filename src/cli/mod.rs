@@ -53,6 +53,7 @@ pub(crate) mod node;
 mod nodes;
 mod object;
 mod placement;
+mod quarantine;
 mod readmit;
 mod records;
 mod recover;
@@ -205,7 +206,7 @@ pub(crate) enum ClientCommand {
     /// Create, manage and revoke access keys
     #[command(subcommand)]
     Key(key::KeyCommand),
-    /// Show the tiers, erasure coding and disks that store object data
+    /// Show and recover the tiers, packs and disks that store object data
     #[command(subcommand)]
     Storage(storage::StorageCommand),
     /// Show the state of encryption at rest, and rotate root keys

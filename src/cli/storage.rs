@@ -7,7 +7,7 @@ use crate::api::v1::cluster::storage::{RegionStorage, TierBytes};
 use crate::cli::backup::claim_cold_store;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
-use crate::cli::text;
+use crate::cli::{quarantine, text};
 
 /// Subcommands of `storage`.
 #[derive(Debug, Subcommand)]
@@ -26,6 +26,17 @@ pub(crate) enum StorageCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Rebuild a region's pack catalog from its disks and its cold store, and check every object
+    #[command(
+        after_help = "Covers the region of the --endpoint node, including its placements. Safe to run at any time. Start all nodes first. The exit code is 0 if the data of every object exists."
+    )]
+    Rebuild,
+    /// Delete a region's quarantined data before its week has passed
+    Purge {
+        /// Confirm that no node, region or snapshot will bring back records that need the data
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 /// Runs `storage`.
@@ -33,6 +44,8 @@ pub(crate) async fn run(command: StorageCommand, context: &mut Context) -> Resul
     match command {
         StorageCommand::Status => status(context).await,
         StorageCommand::Claim { force } => claim_cold_store(force, context).await,
+        StorageCommand::Rebuild => quarantine::rebuild(context).await,
+        StorageCommand::Purge { force } => quarantine::purge(force, context).await,
     }
 }
 
@@ -80,6 +93,7 @@ fn summary(storage: &RegionStorage) -> String {
             "Pending",
             format!("{} to pack or move", HumanBytes(storage.pending_bytes)),
         ),
+        ("Quarantine", quarantine::summary(&storage.quarantine)),
         (
             "Savings",
             format!("{deduplicated} by deduplication, {compressed} by compression"),

@@ -14,6 +14,7 @@ use crate::model::access::Role;
 use crate::model::health::HealthThresholds;
 use crate::model::limits;
 use crate::model::network::IpNetwork;
+use crate::model::quarantine::QUARANTINE_DAYS;
 use crate::model::rate_limit::RateLimit;
 
 const MIB: u64 = 1024 * 1024;
@@ -325,6 +326,9 @@ pub struct ObjectsOptions {
     /// them time to fetch the data. In a multi-node region, an upload must finish within half of
     /// this period.
     pub garbage_grace: Duration,
+    /// Running time for which unknown data is kept: seven days of `lifecycle_day_ms`, or
+    /// `garbage_grace_ms` if that is longer. Not an option.
+    pub quarantine: Duration,
     /// `lifecycle_interval_ms`, default 3,600,000 (one hour), 1,000 to 86,400,000 (one day):
     /// interval between the scans that apply bucket lifecycle rules.
     pub lifecycle_interval: Duration,
@@ -350,6 +354,7 @@ impl Default for ObjectsOptions {
             global_names: false,
             acls: false,
             garbage_grace: Duration::from_millis(DAY_MS),
+            quarantine: Duration::from_millis(DAY_MS) * QUARANTINE_DAYS,
             lifecycle_interval: Duration::from_millis(limits::LIFECYCLE_INTERVAL_MS),
             lifecycle_day: Duration::from_millis(DAY_MS),
             transition_min_bytes: TRANSITION_BYTES_MIN,

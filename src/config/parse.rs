@@ -25,6 +25,7 @@ use crate::model::access::Role;
 use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::ids::PartitionCount;
 use crate::model::limits;
+use crate::model::quarantine::QUARANTINE_DAYS;
 use crate::model::rate_limit::RateLimit;
 use crate::model::striping::Coding;
 
@@ -189,6 +190,7 @@ impl Source<'_> {
             global_names: raw.global_names,
             acls: raw.acls,
             garbage_grace: Duration::from_millis(grace_ms),
+            quarantine: Duration::from_millis(grace_ms.max(day_ms * u64::from(QUARANTINE_DAYS))),
             lifecycle_interval: Duration::from_millis(lifecycle_ms),
             lifecycle_day: Duration::from_millis(day_ms),
             transition_min_bytes: size,

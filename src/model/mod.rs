@@ -44,6 +44,7 @@ pub mod pauses;
 pub mod paxos;
 pub mod placement;
 pub mod policy;
+pub mod quarantine;
 pub mod raft;
 pub mod rate_limit;
 pub mod reconciliation;

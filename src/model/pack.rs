@@ -96,6 +96,13 @@ pub struct Stripe {
 }
 
 impl Stripe {
+    fn is_valid(&self) -> bool {
+        self.scheme.is_valid()
+            && self.shards.len() == self.scheme.width()
+            && (1..=limits::SHARD_BYTES_MAX).contains(&(self.shard_bytes as usize))
+            && self.shard_bytes.is_multiple_of(limits::SHARD_ALIGNMENT_BYTES)
+    }
+
     /// Maps a byte range of the pack to the data shards that hold it, and to a range in each.
     pub fn pieces(&self, range: Range<u32>) -> impl Iterator<Item = (usize, Range<u32>)> {
         let size = self.shard_bytes;
@@ -170,8 +177,7 @@ impl Pack {
         self.stripe.as_ref().map_or(&[], |stripe| &stripe.shards)
     }
 
-    /// Returns whether `node` must keep a shard. Once `false` for a shard that has been written,
-    /// the result never changes.
+    /// Returns whether the record lists a shard on `node`, or reserves its ID for a write.
     #[must_use]
     pub fn claims(&self, id: ShardId, node: NodeId) -> bool {
         let is_in_flight = self.is_moving || matches!(self.state, PackState::Writing(_));
@@ -202,12 +208,37 @@ impl Extent {
 /// The chunks of a pack, in stored order.
 pub type Contents = Vec<(ChunkId, Extent)>;
 
+/// The information from which a stripe's catalog record can be rebuilt. Every shard stores a copy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PackDescription {
+    /// The [ID](CatalogTotals::id) of the catalog that listed the pack.
+    pub catalog: PackId,
+    pub tier: Tier,
+    /// The holders are those at the time when the shard was written.
+    pub stripe: Stripe,
+    pub contents: Contents,
+}
+
+impl PackDescription {
+    /// Returns whether the description is within all limits.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.stripe.is_valid() && are_valid(&self.contents)
+    }
+}
+
+fn are_valid(contents: &Contents) -> bool {
+    let is_valid = |(_, extent): &(ChunkId, Extent)| extent.len as usize <= limits::CHUNK_BYTES_MAX;
+    contents.len() <= limits::PACK_CHUNKS_MAX && contents.iter().all(is_valid)
+}
+
 /// A conditional change to the catalog. It has no effect if the record's revision has changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PackChange {
     /// Stores the next revision of a record. The change that first activates a pack carries its
     /// contents, and points the index entries of those chunks to the pack.
     Put(Pack, Contents),
+    /// Removes a record. Any data of the pack that remains is unknown, and is quarantined.
     Delete {
         id: PackId,
         revision: u32,
@@ -215,28 +246,38 @@ pub enum PackChange {
         /// the pack for any other chunk.
         released: Vec<ChunkId>,
     },
+    /// Like `Delete`, but leaves a deletion record, which permits nodes to delete the pack's data.
+    /// Revision 0 stands for a pack that is not in the catalog. Requires feature level 3.
+    Destroy {
+        id: PackId,
+        revision: u32,
+        released: Vec<ChunkId>,
+    },
 }
 
 impl PackChange {
+    /// Returns a change whose only effect is to set the [ID](CatalogTotals::id) of an empty catalog.
+    #[must_use]
+    pub fn initialize(id: PackId) -> Self {
+        Self::Delete {
+            id,
+            revision: 0,
+            released: Vec::new(),
+        }
+    }
+
     /// Returns whether a change that was received from another node is within all limits.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let (pack, contents) = match self {
             Self::Put(pack, contents) => (pack, contents),
-            Self::Delete { released, .. } => return released.len() <= limits::PACK_CHUNKS_MAX,
-        };
-        let is_valid_stripe = |stripe: &Stripe| {
-            stripe.scheme.is_valid()
-                && stripe.shards.len() == stripe.scheme.width()
-                && (1..=limits::SHARD_BYTES_MAX).contains(&(stripe.shard_bytes as usize))
-                && stripe.shard_bytes.is_multiple_of(limits::SHARD_ALIGNMENT_BYTES)
+            Self::Delete { released, .. } | Self::Destroy { released, .. } => {
+                return released.len() <= limits::PACK_CHUNKS_MAX;
+            }
         };
         (1..u32::MAX).contains(&pack.revision)
-            && pack.stripe.as_ref().is_none_or(is_valid_stripe)
-            && contents.len() <= limits::PACK_CHUNKS_MAX
-            && contents
-                .iter()
-                .all(|(_, extent)| extent.len as usize <= limits::CHUNK_BYTES_MAX)
+            && pack.stripe.as_ref().is_none_or(Stripe::is_valid)
+            && are_valid(contents)
     }
 }
 

@@ -404,6 +404,7 @@ fn load_handles(
         entropy: Arc::clone(&ports.entropy),
         chunks: Arc::clone(&ports.chunks),
         shards: Arc::clone(&ports.shards),
+        quarantine: cluster.objects.quarantine,
         peers,
         pauses: paused,
         is_replica_id_confirmed: is_confirmed,

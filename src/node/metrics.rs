@@ -33,7 +33,7 @@ use crate::node::durability_metrics::render_durability;
 use crate::node::encryption::render_encryption;
 use crate::node::erasure_metrics::render_erasures;
 use crate::node::metrics_page::{Page, label};
-use crate::node::object_metrics::{render_disks, render_objects, render_packs};
+use crate::node::object_metrics::{render_disks, render_objects, render_packs, render_quarantine};
 use crate::node::request_metrics::RequestTable;
 use crate::node::wiring::handles::Handles;
 use crate::node::worker_metrics::render_workers;
@@ -148,6 +148,7 @@ impl NodeMetrics {
             &handles.partitions,
         );
         render_packs(&mut page, &handles.storage_stats.tally.lock());
+        render_quarantine(&mut page, &handles.storage_stats.sweeps.report());
         render_disks(&mut page, &handles.shards.disks());
         render_objects(
             &mut page,

@@ -59,6 +59,8 @@ mod ports;
 #[cfg(test)]
 mod purge_test;
 #[cfg(test)]
+mod quarantine_test;
+#[cfg(test)]
 mod quota_test;
 #[cfg(test)]
 mod raft_restart_test;

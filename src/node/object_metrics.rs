@@ -1,6 +1,7 @@
 //! Metrics for object data.
 
 use crate::model::lifecycle::ExpiredKind;
+use crate::model::quarantine::{QuarantineReport, UnknownKind};
 use crate::model::storage_report::{DiskReport, StorageTally, TierUsage};
 use crate::model::tick::Tick;
 use crate::node::metrics_page::{Page, label};
@@ -78,6 +79,25 @@ pub(super) fn render_packs(page: &mut Page, tally: &StorageTally) {
         .counter("stripe_degraded_reads", tally.degraded_reads);
     page.help("1 if this node's last request to the cold store failed")
         .gauge("cold_store_failing", u8::from(tally.cold_error.is_some()));
+}
+
+pub(super) fn render_quarantine(page: &mut Page, report: &QuarantineReport) {
+    let kinds = || {
+        UnknownKind::ALL
+            .into_iter()
+            .map(|kind| (label("kind", &kind.to_string()), report.amount(kind)))
+    };
+    page.help("Shards, cold objects, packs and chunks that are kept because they are unknown")
+        .gauges(
+            "storage_quarantined_items",
+            kinds().map(|(kind, amount)| (kind, amount.count)),
+        );
+    page.help("Space that the quarantined data takes").gauges(
+        "storage_quarantined_bytes",
+        kinds().map(|(kind, amount)| (kind, amount.bytes)),
+    );
+    page.help("Packs and shards that were missing from the catalog, and that this node has adopted")
+        .counter("storage_adoptions", report.adopted);
 }
 
 pub(super) fn render_disks(page: &mut Page, disks: &[DiskReport]) {

@@ -166,6 +166,13 @@ async fn unreferenced_chunks_are_collected_after_grace_period() {
     assert_eq!(chunks(), 3 * 18);
     // Brings the total to 1.25 times the grace period.
     sleep(GRACE * 3 / 4).await;
+    assert_eq!(
+        chunks(),
+        2 * 18,
+        "the chunks that never had a row are quarantined"
+    );
+    site.chunks().quarantine.expire_all();
+    sleep(GRACE / 4).await;
     assert_eq!(chunks(), 18);
     let read = site.read_object("a", &versions[1], 0..CHUNK_BYTES_MAX * 17).await;
     assert!(read.unwrap() == content("new", CHUNK_BYTES_MAX * 17));
@@ -329,6 +336,7 @@ async fn chunk_needed_by_another_node_is_not_collected() {
         assert_eq!(collector.collect_once(now, |_, _| {}).await.unwrap(), 0);
     }
     set_needed(false);
+    chunks.quarantine.expire_all();
     until(async || collector.collect_once(now, |_, _| {}).await.unwrap() == 1).await;
     cluster.stop().await;
 }

@@ -16,7 +16,7 @@ use crate::storage::pack_catalog::PackCatalog;
 
 const CLASS: &str = "x-amz-storage-class";
 
-fn packing(builder: ClusterBuilder, cold: &Arc<MemoryCold>) -> ClusterBuilder {
+pub(super) fn packing(builder: ClusterBuilder, cold: &Arc<MemoryCold>) -> ClusterBuilder {
     let tier = ColdTier::new(Arc::<MemoryCold>::clone(cold));
     let tables = "[storage]\npack_after_ms = 200\npack_interval_ms = 100\nread_cache_bytes = 0\n\
                   [objects]\nlifecycle_day_ms = 1000\ngarbage_grace_ms = 600000";
@@ -27,14 +27,14 @@ fn packing(builder: ClusterBuilder, cold: &Arc<MemoryCold>) -> ClusterBuilder {
     })
 }
 
-fn active_packs(node: &ClusterNode) -> Vec<Pack> {
+pub(super) fn active_packs(node: &ClusterNode) -> Vec<Pack> {
     let mut packs = PackCatalog(&*node.disk.store).page(None).unwrap();
     packs.retain(Pack::is_active);
     packs
 }
 
 /// Waits until no node has a replica, and the active packs are complete and in `tiers`.
-async fn settle(nodes: &[ClusterNode], tiers: &[Tier]) {
+pub(super) async fn settle(nodes: &[ClusterNode], tiers: &[Tier]) {
     until(async || {
         let packs = active_packs(&nodes[0]);
         let has_shard = |node: &ClusterNode, id| node.disk.shards.ids().contains(id);
@@ -52,7 +52,7 @@ async fn settle(nodes: &[ClusterNode], tiers: &[Tier]) {
     .await;
 }
 
-async fn put(node: &ClusterNode, key: &str, class: &str, bytes: &Bytes) {
+pub(super) async fn put(node: &ClusterNode, key: &str, class: &str, bytes: &Bytes) {
     node.s3(&format!("PUT /photos/{key}"), &[(CLASS, class)], bytes)
         .await
         .expect(200);

@@ -33,7 +33,7 @@ use crate::ports::error_chain;
 use crate::ports::link::Network as _;
 use crate::ports::store::{Store, StoreError};
 use crate::storage::{
-    CommitterThread, Disks, FileChunks, FileShards, Fingerprint, Identity, RocksStore, permissions,
+    CommitterThread, DiskOwner, Disks, FileChunks, FileShards, Fingerprint, Identity, RocksStore, permissions,
     read as read_identity,
 };
 use crate::supervision::Supervisor;
@@ -119,14 +119,21 @@ impl Node {
         // This raises the open file limit, which the store reads when it opens.
         let limits = listeners.limits(cluster, options.nodes_in_process);
         permissions::restrict(&options.data);
-        let encryption = Encryption::start(cluster, &options, &storage).await?;
+        let encryption = Encryption::start(cluster, &options, &node.disks, &storage).await?;
         let (data, reserve, configured) = (
             options.data.clone(),
             cluster.storage.disk_reserve_bytes,
             node.disks.clone(),
         );
+        let owner = DiskOwner {
+            node: format!("{}/{}/{}", cluster.cluster, region.id, node.id),
+            data_key: encryption
+                .as_ref()
+                .map(|encryption| encryption.cipher.fingerprint().to_owned()),
+            has_peers: cluster.nodes().count() > 1,
+        };
         let open_disks = move || {
-            let disks = Disks::new(&data, reserve);
+            let disks = Disks::new(&data, reserve).owned_by(owner);
             disks.configure(&configured).map(|()| disks)
         };
         let opened = open_store(cluster, &options, open_disks, encryption.as_deref()).await?;

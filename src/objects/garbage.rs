@@ -1,5 +1,6 @@
 //! Periodic garbage collection of this node's unreferenced chunks (decision 0039).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,10 +11,11 @@ use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::object::ChunkId;
+use crate::model::quarantine::{Amount, UnknownKind};
 use crate::objects::failure::chunk_failure;
 use crate::objects::steady_clock::SteadyClock;
 use crate::ports::chunks::ChunkError;
-use crate::storage::NodeChunks;
+use crate::storage::{Garbage, NodeChunks};
 use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
@@ -59,6 +61,35 @@ impl GarbageCollector {
         Ok(())
     }
 
+    /// Removes the unknown chunks from `garbage`, and returns their amount. A chunk that another node
+    /// references is not unknown: its partition has moved there.
+    async fn exclude_quarantined(&self, garbage: &mut Vec<Garbage>) -> Result<Amount, ChunkError> {
+        let mut amount = Amount::default();
+        let held = garbage.iter().filter(|chunk| self.chunks.is_quarantined(chunk));
+        let held: Vec<ChunkId> = held.map(|chunk| chunk.id).collect();
+        if held.is_empty() {
+            return Ok(amount);
+        }
+        let unknown = self
+            .replicator
+            .unreferenced_in_region(held.clone())
+            .await
+            .unwrap_or(held);
+        for info in self
+            .chunks
+            .stored()
+            .describe(&unknown)
+            .await?
+            .into_iter()
+            .flatten()
+        {
+            amount.record(info.size.stored_len.into());
+        }
+        let unknown: BTreeSet<ChunkId> = unknown.into_iter().collect();
+        garbage.retain(|chunk| !unknown.contains(&chunk.id));
+        Ok(amount)
+    }
+
     /// Runs one garbage collection pass and returns the number of chunks removed. `on_progress`
     /// receives the approximate numbers of scanned and total chunks.
     pub(crate) async fn collect_once(
@@ -68,11 +99,13 @@ impl GarbageCollector {
     ) -> Result<u64, ChunkError> {
         let total = self.chunks.stored().usage().chunks;
         let (mut scanned, mut removed, mut after) = (0, 0, None);
+        let mut quarantined = Amount::default();
         loop {
             on_progress(scanned, total);
             let started_at = Instant::now();
             let grace = self.consumers.extend_for_backups(self.grace, now);
-            let (mut garbage, next) = self.chunks.garbage_after(after, grace, now).await?;
+            let (mut garbage, next) = self.chunks.unreferenced_after(after, grace, now).await?;
+            quarantined += self.exclude_quarantined(&mut garbage).await?;
             if !garbage.is_empty() {
                 let ids: Vec<ChunkId> = garbage.iter().map(|garbage| garbage.id).collect();
                 let needed_by_peers = self.replicator.missing_on_other_nodes(&ids).await;
@@ -86,6 +119,10 @@ impl GarbageCollector {
             scanned = total.min(scanned + limits::CHUNK_PAGE_MAX as u64);
             Throttle::HALF.pause(started_at).await;
         }
+        self.chunks
+            .quarantine
+            .set_amount(UnknownKind::Chunks, quarantined);
+        self.chunks.purge_markers().await?;
         on_progress(total, total);
         while self.chunks.stored().compact().await? > 0 {}
         Ok(removed)

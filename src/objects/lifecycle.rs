@@ -251,6 +251,17 @@ impl Lifecycle {
         page: &ObjectPage,
         expiry: ExpiryContext<'_>,
     ) -> Result<(), RegionError> {
+        let is_orphan = |id: &String| expiry.settings.is_none_or(|bucket| bucket.is_foreign_upload(id));
+        let has_orphans = !walk.is_at_objects
+            && page
+                .entries
+                .iter()
+                .flat_map(|entry| &entry.position.id)
+                .any(is_orphan);
+        // After a rollback or during a resync, an upload can arrive before its bucket's settings.
+        let is_bucket_current = has_orphans
+            && self.expirer.catch_up(&walk.bucket).await
+            && self.namespaces.get(&walk.bucket).bucket.as_deref() == expiry.settings;
         let mut expiring: Vec<BoxFuture<'_, Result<Option<ExpiredKind>, RegionError>>> = Vec::new();
         for (index, entry) in page.entries.iter().enumerate() {
             let key = entry.position.name.as_str();
@@ -273,8 +284,7 @@ impl Lifecycle {
                     };
                     // Completed or aborted uploads may have leftover parts.
                     if let Some(id) = &entry.position.id
-                        && (started.as_ref().is_none_or(is_expired)
-                            || expiry.settings.is_none_or(|bucket| bucket.is_foreign_upload(id)))
+                        && (started.as_ref().is_none_or(is_expired) || (is_bucket_current && is_orphan(id)))
                         && self.expirer.owns_upload(&walk.bucket, id)
                     {
                         expiring.push(self.expirer.expire_upload(&walk.bucket, key, id, expiry).boxed());

@@ -164,9 +164,12 @@ impl Sweeper {
         let chunks = &self.chunks;
         let mut after = Some(ChunkId::lower_bound(owner));
         while after.is_some_and(|after| after.owner() == owner) {
-            let (garbage, next) = chunks
+            let (mut garbage, next) = chunks
                 .garbage_of_owner(after, owner, UNREFERENCED_MIN, now)
                 .await?;
+            if cause != Cause::Erasure {
+                chunks.retain_sweepable(&mut garbage).await?;
+            }
             if !garbage.is_empty() {
                 self.remove_if_unused(garbage, cause).await?;
             }

@@ -15,9 +15,11 @@ use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::pack::{Contents, Extent, Pack, PackChange, PackId, PackState, Stripe};
+use crate::model::quarantine::{Amount, UnknownKind};
 use crate::model::storage_class::{Demand, Tier};
 use crate::model::storage_report::TierUsage;
 use crate::packs::layout::RegionLayout;
+use crate::packs::orphans::Orphans;
 use crate::packs::region::{TIMEOUT, unavailable};
 use crate::packs::writer::{PackQueue, PackWriter, Queued};
 use crate::packs::{next_scan, sweeper};
@@ -52,6 +54,7 @@ fn is_live(demand: &Demand) -> bool {
 struct Scan {
     layout: RegionLayout,
     queue: PackQueue,
+    quarantined: Amount,
     tiers: [TierUsage; 3],
     moving_bytes: u64,
     lost: u64,
@@ -67,6 +70,8 @@ pub(crate) struct ErasureProgress {
     packs: BTreeSet<PackId>,
     /// Whether `packs` was truncated.
     has_more: bool,
+    /// Number of adoptions on this node before `packs` was collected.
+    adopted: u64,
     advanced_at: Instant,
 }
 
@@ -151,6 +156,24 @@ impl Compactor {
         inspection.chunks.is_empty() || since.plus(grace) <= now
     }
 
+    /// Returns whether a retired pack is kept because no deletion explains some of its garbage.
+    async fn is_quarantined(&self, inspection: &Inspection, scan: &mut Scan) -> Result<bool, RegionError> {
+        let garbage = inspection.chunks.iter().filter(|(_, _, demand)| !is_live(demand));
+        let garbage: Vec<ChunkId> = garbage.map(|(id, ..)| *id).collect();
+        let pack = &inspection.pack;
+        let is_held = Orphans::new(&self.writer, None)
+            .holds_retired(pack.id, &garbage)
+            .await?;
+        if is_held {
+            scan.quarantined.record(
+                pack.stripe
+                    .as_ref()
+                    .map_or(inspection.stored_bytes, Stripe::physical_bytes),
+            );
+        }
+        Ok(is_held)
+    }
+
     /// Deletes a retired or abandoned pack unless a node depends on it. Returns whether it did.
     async fn delete(&self, pack: &Pack) -> Result<bool, RegionError> {
         let (region, reader) = (&self.writer.region, &self.writer.reader);
@@ -170,15 +193,8 @@ impl Compactor {
         {
             return Ok(false);
         }
-        let (id, revision) = (pack.id, pack.revision);
-        if !region
-            .commit(PackChange::Delete {
-                id,
-                revision,
-                released,
-            })
-            .await?
-        {
+        let id = pack.id;
+        if !region.destroy(id, pack.revision, released).await? {
             return Ok(false);
         }
         region.discard(pack.shards()).await;
@@ -192,8 +208,8 @@ impl Compactor {
         Ok(true)
     }
 
-    /// Deletes a pack whose writer has failed. If the writer is still running, it cannot activate
-    /// the pack afterward.
+    /// Unlists a pack whose writer has failed. If the writer is still running, it cannot activate
+    /// the pack afterward. The data is kept, because a rollback may have undone the activation.
     async fn abort_if_abandoned(&self, pack: &Pack) -> Result<(), RegionError> {
         let region = &self.writer.region;
         match pack.state {
@@ -227,7 +243,9 @@ impl Compactor {
             let is_needed = inspection.live().any(|(_, _, demand)| demand.needs_pack);
             scan.lost += u64::from(is_lost && is_needed);
             if mutation::is_on(Mutation::DeletePackWithoutSurvey)
-                || (!is_needed && self.is_due(inspection, since))
+                || (!is_needed
+                    && self.is_due(inspection, since)
+                    && !self.is_quarantined(inspection, scan).await?)
             {
                 scan.has_worked |= self.delete(pack).await?;
             }
@@ -254,6 +272,7 @@ impl Compactor {
         let mut scan = Scan {
             layout: RegionLayout::load(region).await,
             queue: writer.new_queue().await,
+            quarantined: Amount::default(),
             tiers: Default::default(),
             moving_bytes: 0,
             lost: 0,
@@ -282,6 +301,10 @@ impl Compactor {
             }
         }
         activity.set_progress(256, Some(256));
+        region
+            .chunks
+            .quarantine
+            .set_amount(UnknownKind::Packs, scan.quarantined);
         {
             let mut tally = region.stats.tally.lock();
             (tally.tiers, tally.moving_bytes, tally.health.lost) = (scan.tiers, scan.moving_bytes, scan.lost);
@@ -304,6 +327,7 @@ impl Compactor {
             Some(state) => state,
             None => progress.insert(self.find_erased(owners).await?),
         };
+        let adopted = state.adopted;
         let is_stalled = state.advanced_at.elapsed() >= TAKEOVER_DELAY;
         for id in state.packs.clone() {
             let is_done = match region
@@ -326,15 +350,18 @@ impl Compactor {
             return Ok(false);
         }
         writer.reader.clear_cache();
-        if region.chunks.has_packs() {
-            sweeper::sweep_shards(region).await?;
-            sweeper::sweep_cold(&writer.reader).await?;
+        let swept = Box::pin(sweeper::erase(writer, owners)).await;
+        if region.stats.sweeps.report().adopted != adopted {
+            // An adopted pack may contain erased chunks.
+            *progress = None;
+            return Ok(false);
         }
-        Ok(true)
+        swept.map(|()| true)
     }
 
     async fn find_erased(&self, owners: &BTreeSet<ChunkOwner>) -> Result<ErasureProgress, RegionError> {
         let (region, mut found, mut after) = (&self.writer.region, BTreeSet::new(), None);
+        let adopted = region.stats.sweeps.report().adopted;
         let listed = Arc::new(owners.clone());
         self.erasing.lock().retain(|owners| owners.strong_count() > 0);
         self.erasing.lock().push(Arc::downgrade(&listed));
@@ -357,6 +384,7 @@ impl Compactor {
             _owners: listed,
             has_more: found.len() >= limits::PACK_QUEUE_MAX,
             packs: found,
+            adopted,
             advanced_at: Instant::now(),
         })
     }

@@ -9,7 +9,9 @@
 //! - `packer` packs and releases replicas. `compactor` moves chunks between packs and deletes
 //!   packs.
 //! - `repairer` rebuilds and rebalances shards, and `inspector` reports their redundancy.
-//! - `sweeper` deletes orphaned shards and cold objects, and `scrubber` verifies shards.
+//! - `sweeper` runs `shard_sweep` and `cold_sweep`, which find the data that the catalog does not
+//!   list. `orphans` adopts, quarantines or deletes that data.
+//! - `scrubber` verifies stored data.
 //!
 //! Each pack has a *custodian*, the node that compacts and repairs it. Nodes can briefly disagree
 //! about custodians. That only wastes work, because every catalog change is conditional.
@@ -19,18 +21,22 @@
 //! 1. A replica is released only while an active pack has its chunk.
 //! 2. A pack is deleted only after it was retired, and a later linearizable survey of the region
 //!    found no node that depends on it.
-//! 3. A shard or cold object is deleted only if the latest catalog does not claim it. Claims are
-//!    committed before the data is written.
+//! 3. A shard or cold object is deleted only after its deletion or replacement was committed.
+//!    Data that is merely missing from the catalog is quarantined (decision 0096).
 
 mod codec;
+mod cold_sweep;
 mod compactor;
 mod inspector;
 mod layout;
+mod orphans;
 mod packer;
 mod reader;
 mod region;
 mod repairer;
 mod scrubber;
+mod shard_sweep;
+mod sweep_state;
 mod sweeper;
 mod writer;
 
@@ -82,7 +88,7 @@ pub(crate) fn start(
     supervisor.spawn_worker(Spec::new("packer"), schedule, move || packer.clone());
     supervisor.spawn_worker(Spec::new("compactor"), schedule, move || compacting.clone());
     supervisor.spawn_worker(Spec::new("repairer"), schedule, move || repairer.clone());
-    sweeper::start(reader, supervisor);
+    sweeper::start(&compactor.writer, supervisor);
     scrubber::start(&region, supervisor);
     compactor
 }

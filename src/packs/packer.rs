@@ -1,7 +1,7 @@
 //! Packs this node's settled replicas, and releases the replicas that packs have made unnecessary.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ impl Packer {
             region.demands(ids.clone()).await?,
             writer.reader.locate(&ids).await?,
         );
-        let mut covered = Vec::new();
+        let mut covered = BTreeMap::<Tier, Vec<ChunkId>>::new();
         for (((id, info), demand), location) in ids.into_iter().zip(infos).zip(demands).zip(located) {
             let (Some(info), pack) = (info, location.map(|(pack, _)| pack)) else {
                 continue;
@@ -55,7 +55,9 @@ impl Packer {
             if let Some(pack) = pack.as_ref().filter(|pack| pack.is_active()) {
                 // Garbage collection handles unreferenced replicas, whose rows may still arrive.
                 let is_covered = demand.is_referenced() && demand.is_met_by(pack.tier);
-                covered.extend((is_covered && info.age >= settle_time).then_some(id));
+                if is_covered && info.age >= settle_time {
+                    covered.entry(pack.tier).or_default().push(id);
+                }
                 continue;
             }
             // Only leaders count rows, so one of the replicas packs the chunk.
@@ -70,7 +72,11 @@ impl Packer {
                 scan.settled.push((info.age, tier, Queued { id, source, len }));
             }
         }
-        if !covered.is_empty() {
+        for mut covered in covered.into_values() {
+            // A catalog that was rolled back lists packs that no longer exist.
+            let available = Box::pin(writer.reader.available(&covered)).await;
+            let mut available = available.unwrap_or_default().into_iter();
+            covered.retain(|_| available.next() == Some(true));
             // Refresh the catalog: the pack may have been retired and surveyed before these rows
             // arrived.
             region.catch_up().await?;

@@ -282,9 +282,7 @@ impl PackReader {
             .cold
             .as_ref()
             .ok_or_else(|| RegionError::unavailable(unconfigured))?;
-        let totals = self.region.catalog(|catalog| catalog.totals()).await?;
-        let totals = totals.ok_or_else(|| RegionError::unavailable("the pack catalog is being installed"))?;
-        Ok((cold, cold.path(totals.id, pack)))
+        Ok((cold, cold.path(self.region.catalog_id().await?, pack)))
     }
 
     /// Awaits a request to the cold store, and records whether the store is available.

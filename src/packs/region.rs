@@ -17,16 +17,18 @@ use crate::config::{ObjectsOptions, RegionConfig, StorageOptions};
 use crate::health::conditions::Conditions;
 use crate::model::chunk::ChunkId;
 use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
-use crate::model::mutation::{self, Mutation};
-use crate::model::pack::{Pack, PackChange, PackId, PackState, Shard, ShardId};
+use crate::model::pack::{Pack, PackChange, PackDescription, PackId, PackState, Shard, ShardId, Stripe};
 use crate::model::partition_set::PartitionSet;
 use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::quarantine::{Evidence, QuarantineAction, QuarantineReport};
 use crate::model::storage_class::{Demand, Tier};
 use crate::model::storage_report::{StorageReport, StorageTally};
 use crate::model::striping::weighted_score;
 use crate::packs::layout::Outages;
+use crate::packs::sweep_state::SweepState;
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::error_chain;
@@ -38,6 +40,7 @@ use crate::storage::partition::ReadError;
 use crate::storage::{Database, NodeChunks, crc64};
 use crate::supervision::Throttle;
 use crate::topology::counterparts::Counterparts;
+use crate::topology::feature_levels::FeatureLevels;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::wire::packs::{PackRequest, Survey};
@@ -56,6 +59,7 @@ pub(super) fn unavailable(error: impl std::error::Error + 'static) -> RegionErro
 #[derive(Default)]
 pub struct StorageStats {
     pub(crate) tally: Mutex<StorageTally>,
+    pub(crate) sweeps: SweepState,
     /// Empty in a placement's engine.
     pub(crate) placements: Counterparts<Self>,
     /// Notified when a durability survey finds stripes that can be repaired.
@@ -82,6 +86,9 @@ pub(crate) struct PackRegion {
     /// only the latest change.
     pub(crate) system: tokio::sync::Mutex<PartitionHandle>,
     pub(crate) outages: Mutex<Outages>,
+    pub(crate) levels: Arc<FeatureLevels>,
+    /// Serializes the adoption and the deletion of local shards that the catalog does not list.
+    pub(crate) unlisted_shards: tokio::sync::Mutex<()>,
 }
 
 impl PackRegion {
@@ -134,10 +141,12 @@ impl PackRegion {
 
     /// Returns whether the region has packs, and this node is a member.
     pub(super) fn should_scan_catalog(&self) -> bool {
+        self.chunks.has_packs() && self.is_member()
+    }
+
+    pub(super) fn is_member(&self) -> bool {
         let is_member = |raft: &RaftHandles| raft.router.region_nodes().contains(&self.identity.node);
-        self.chunks.has_packs()
-            && self.groups.expelled().is_none()
-            && self.raft.as_ref().is_none_or(is_member)
+        self.groups.expelled().is_none() && self.raft.as_ref().is_none_or(is_member)
     }
 
     /// Pauses for as long as a step has taken, if client requests are in flight.
@@ -178,7 +187,21 @@ impl PackRegion {
         match request {
             PackRequest::Commit(change) => encode_response(&self.propose(change).await),
             PackRequest::PutShard(shard, tier, bytes) => {
-                encode_response(&self.store_shard(shard, tier, bytes).await)
+                encode_response(&self.store_shard(shard, tier, bytes, None).await)
+            }
+            PackRequest::PutDescribedShard(shard, description, bytes) => encode_response(
+                &self
+                    .store_shard(shard, description.tier, bytes, Some(description))
+                    .await,
+            ),
+            PackRequest::ListShards(bucket) => {
+                encode_response(&self.shards.list(bucket).await.map_err(unavailable))
+            }
+            PackRequest::Evidence(ids) => {
+                encode_response(&self.chunks.evidence(ids).await.map_err(unavailable))
+            }
+            PackRequest::Quarantine(action) => {
+                encode_response(&Ok::<_, RegionError>(self.quarantine_locally(action)))
             }
             PackRequest::ReadShard(id, range) => {
                 encode_response(&self.shards.read(id, range).await.map_err(unavailable))
@@ -186,7 +209,7 @@ impl PackRegion {
             PackRequest::ProbeShards(ids) => {
                 encode_response(&self.shards.probe(ids).await.map_err(unavailable))
             }
-            PackRequest::DeleteShard(id) => encode_response(&self.delete_unclaimed(vec![id]).await),
+            PackRequest::DeleteShard(id) => encode_response(&self.delete_discarded(id).await),
             PackRequest::Survey {
                 chunks,
                 is_linearizable,
@@ -211,7 +234,7 @@ impl PackRegion {
     pub(super) async fn commit(&self, change: PackChange) -> Result<bool, RegionError> {
         let (id, expected) = match &change {
             PackChange::Put(pack, _) => (pack.id, Some(pack.clone())),
-            PackChange::Delete { id, .. } => (*id, None),
+            PackChange::Delete { id, .. } | PackChange::Destroy { id, .. } => (*id, None),
         };
         let leader = match &self.raft {
             Some(raft) => timeout(TIMEOUT, raft.router.leader_of(SYSTEM_PARTITION)).await,
@@ -224,6 +247,63 @@ impl PackRegion {
             .catalog(move |catalog| catalog.packs_if_complete(&[id]))
             .await?
             == Some(vec![expected]))
+    }
+
+    /// Returns whether the feature level permits descriptions and deletion records.
+    pub(crate) fn describes_packs(&self) -> bool {
+        self.levels.active() >= FeatureLevel::V3
+    }
+
+    /// Commits the deletion of a pack. Returns whether its data may be deleted.
+    pub(super) async fn destroy(
+        &self,
+        id: PackId,
+        revision: u32,
+        released: Vec<ChunkId>,
+    ) -> Result<bool, RegionError> {
+        if !self.describes_packs() {
+            return self
+                .commit(PackChange::Delete {
+                    id,
+                    revision,
+                    released,
+                })
+                .await;
+        }
+        self.commit(PackChange::Destroy {
+            id,
+            revision,
+            released,
+        })
+        .await?;
+        self.catalog(move |catalog| catalog.is_deleted(id)).await
+    }
+
+    pub(super) async fn catalog_id(&self) -> Result<PackId, RegionError> {
+        let totals = self.catalog(|catalog| catalog.totals()).await?;
+        let totals = totals.ok_or_else(|| RegionError::unavailable("the pack catalog is being installed"))?;
+        Ok(totals.id)
+    }
+
+    /// Returns the description for the shards of a listed pack.
+    pub(super) async fn description_of(
+        &self,
+        pack: &Pack,
+        stripe: &Stripe,
+    ) -> Result<PackDescription, RegionError> {
+        let id = pack.id;
+        let contents = self.catalog(move |catalog| catalog.contents(id)).await?;
+        if contents.is_empty() {
+            return Err(RegionError::unavailable(format!(
+                "pack {id} is no longer in the catalog"
+            )));
+        }
+        Ok(PackDescription {
+            catalog: self.catalog_id().await?,
+            tier: pack.tier,
+            stripe: stripe.clone(),
+            contents,
+        })
     }
 
     /// Retires a pack. Returns the new record, or `None` if the record has changed.
@@ -249,20 +329,32 @@ impl PackRegion {
     /// Stores shards on their holders.
     pub(super) async fn put_shards(
         &self,
-        tier: Tier,
+        description: &PackDescription,
         shards: &[Shard],
         data: Vec<Bytes>,
     ) -> Result<(), RegionError> {
         let puts = shards.iter().zip(data);
-        let puts = puts
-            .map(|(shard, bytes)| self.call::<()>(shard.node, PackRequest::PutShard(*shard, tier, bytes)));
+        let puts = puts.map(|(shard, bytes)| {
+            let request = if self.describes_packs() {
+                PackRequest::PutDescribedShard(*shard, description.clone(), bytes)
+            } else {
+                PackRequest::PutShard(*shard, description.tier, bytes)
+            };
+            self.call::<()>(shard.node, request)
+        });
         join_all(puts).await.into_iter().collect()
     }
 
-    async fn store_shard(&self, shard: Shard, tier: Tier, bytes: Bytes) -> Result<(), RegionError> {
+    async fn store_shard(
+        &self,
+        shard: Shard,
+        tier: Tier,
+        bytes: Bytes,
+        description: Option<PackDescription>,
+    ) -> Result<(), RegionError> {
         let range = 0..bytes.len() as u32;
         self.shards
-            .put(shard.id, tier, bytes)
+            .put(shard.id, tier, bytes, description)
             .await
             .map_err(unavailable)?;
         let stored = self.shards.read(shard.id, range).await.map_err(unavailable)?;
@@ -280,21 +372,88 @@ impl PackRegion {
         join_all(deletions).await;
     }
 
-    /// Deletes the local shards among `ids` that the latest catalog does not claim.
-    pub(super) async fn delete_unclaimed(&self, ids: Vec<ShardId>) -> Result<(), RegionError> {
+    /// Deletes a local shard whose removal the sender has committed, unless it was adopted since.
+    async fn delete_discarded(&self, id: ShardId) -> Result<(), RegionError> {
+        let _guard = self.unlisted_shards.lock().await;
         self.catch_up().await?;
-        let packs: Vec<PackId> = ids.iter().map(|id| id.pack).collect();
         let packs = self
-            .catalog(move |catalog| catalog.packs_if_complete(&packs))
+            .catalog(move |catalog| catalog.packs_if_complete(&[id.pack]))
             .await?;
-        let ignores_writers = mutation::is_on(Mutation::SweepShardsInFlight);
-        for (id, pack) in ids.into_iter().zip(packs.into_iter().flatten()) {
-            let pack = pack.filter(|pack| !ignores_writers || pack.stripe.is_some());
-            if !pack.is_some_and(|pack| pack.claims(id, self.identity.node)) {
-                self.shards.remove(id).await.map_err(unavailable)?;
-            }
+        let is_claimed = |pack: &Pack| pack.claims(id, self.identity.node);
+        if packs.is_some_and(|packs| !packs.iter().flatten().any(is_claimed)) {
+            self.shards.remove(id).await.map_err(unavailable)?;
         }
         Ok(())
+    }
+
+    /// Returns the evidence of all reachable nodes for up to [`limits::CHUNK_PAGE_MAX`] chunks.
+    pub(super) async fn evidence(&self, ids: &[ChunkId]) -> Result<Vec<Evidence>, RegionError> {
+        let mut combined = vec![Evidence::default(); ids.len()];
+        let calls = self
+            .reachable()
+            .into_iter()
+            .map(|node| self.evidence_of(node, ids.to_vec()));
+        for response in try_join_all(calls).await? {
+            for (total, evidence) in combined.iter_mut().zip(response) {
+                total.merge(evidence);
+            }
+        }
+        Ok(combined)
+    }
+
+    async fn evidence_of(&self, node: NodeId, chunks: Vec<ChunkId>) -> Result<Vec<Evidence>, RegionError> {
+        if self.describes_packs() || node == self.identity.node {
+            return self.call(node, PackRequest::Evidence(chunks)).await;
+        }
+        let survey: Survey = self
+            .call(
+                node,
+                PackRequest::Survey {
+                    chunks,
+                    is_linearizable: false,
+                },
+            )
+            .await?;
+        let convert = |demand: &Demand| Evidence {
+            is_referenced: demand.is_referenced(),
+            has_replica: demand.is_referenced() && !demand.needs_pack,
+            is_released: false,
+        };
+        Ok(survey.demands.iter().map(convert).collect())
+    }
+
+    /// Performs an action on all reachable nodes, and combines their reports. Covers only this node
+    /// before feature level 3.
+    pub(crate) async fn quarantine(&self, action: QuarantineAction) -> QuarantineReport {
+        let mut nodes = self.reachable();
+        nodes.retain(|node| self.describes_packs() || *node == self.identity.node);
+        let calls = nodes
+            .iter()
+            .map(|node| self.call(*node, PackRequest::Quarantine(action)));
+        let responses = join_all(calls).await;
+        let mut total = QuarantineReport::default();
+        for (node, response) in nodes.iter().zip(responses) {
+            match response {
+                Ok(report) => total.merge(report),
+                Err(error) => total.error = Some(format!("{node} did not respond: {error}")),
+            }
+        }
+        total
+    }
+
+    fn quarantine_locally(&self, action: QuarantineAction) -> QuarantineReport {
+        let placements = self
+            .stats
+            .placements
+            .running()
+            .into_iter()
+            .map(|(_, stats)| stats);
+        let mut total = QuarantineReport::default();
+        for stats in placements.chain([Arc::clone(&self.stats)]) {
+            stats.sweeps.request(action);
+            total.merge(stats.sweeps.report());
+        }
+        total
     }
 
     /// Returns the combined demand of the region's nodes for each chunk.

@@ -189,7 +189,8 @@ impl Repairer {
             (shard.id.revision, shard.node) = (claim.revision, node);
             new.push(*shard);
         }
-        region.put_shards(pack.tier, &new, data).await?;
+        let description = region.description_of(pack, &repaired).await?;
+        region.put_shards(&description, &new, data).await?;
         let repaired = Pack {
             stripe: Some(repaired),
             ..claim.with_state(PackState::Active)

@@ -40,9 +40,11 @@ async fn scrub(region: Arc<PackRegion>, activity: Activity) -> Result<(), Failur
             .await
             .map_err(external)?
         {
-            let Some(Pack {
-                stripe: Some(stripe), ..
-            }) = pack
+            let Some(
+                pack @ Pack {
+                    stripe: Some(stripe), ..
+                },
+            ) = &pack
             else {
                 continue;
             };
@@ -51,6 +53,12 @@ async fn scrub(region: Arc<PackRegion>, activity: Activity) -> Result<(), Failur
                 region.shards.read(id, 0..stripe.shard_bytes).await
             {
                 tracing::error!(%error, "found a corrupt shard; rebuilding it from the other shards");
+            } else if region.describes_packs()
+                && region.shards.description(id).await == Ok(None)
+                && let Ok(description) = region.description_of(pack, stripe).await
+                && let Err(error) = region.shards.describe(id, description).await
+            {
+                tracing::debug!(%error, "failed to restore the description of a shard");
             }
             THROTTLE.pause(started).await;
         }

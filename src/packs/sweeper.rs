@@ -1,19 +1,24 @@
-//! Deletes the shards and cold objects that interrupted operations leave behind, and moves shards
-//! between this node's disks.
+//! The workers that compare this node's disks and the cold store with the catalog.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use tokio::time::Instant;
 
+use crate::model::chunk::ChunkOwner;
 use crate::model::errors::RegionError;
-use crate::model::limits;
-use crate::model::pack::{Pack, PackId, ShardId};
+use crate::model::pack::{Pack, PackState, ShardId};
 use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::quarantine::{Amount, UnknownKind};
 use crate::model::storage_class::{COLD_AFTER_DAYS, Tier};
-use crate::packs::next_scan;
-use crate::packs::reader::PackReader;
-use crate::packs::region::{PackRegion, TIMEOUT, unavailable};
+use crate::packs::cold_sweep::{ColdSweep, Directories};
+use crate::packs::orphans::Orphans;
+use crate::packs::region::{PackRegion, unavailable};
+use crate::packs::shard_sweep::ShardSweep;
+use crate::packs::sweep_state::{Sweep, Ticket};
+use crate::packs::writer::PackWriter;
+use crate::packs::{IDLE_THROTTLE, next_scan};
 use crate::ports::clock::Clock as _;
 use crate::ports::store::{Durability, commit};
 use crate::storage::chunk_demand::expired_accesses;
@@ -22,20 +27,19 @@ use crate::wire::keys::chunks as keys;
 
 /// Number of pack intervals between listings of the cold store, whose requests cost money.
 const COLD_INTERVALS: u32 = 30;
+/// Number of pack intervals between listings while chunks are missing.
+const URGENT_COLD_INTERVALS: u32 = 3;
 
-pub(super) fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
-    let (interval, region, reader) = (
-        reader.region.options.pack_interval,
-        Arc::clone(&reader.region),
-        Arc::clone(reader),
-    );
-    supervisor.spawn_worker(Spec::new("shard-sweeper"), Schedule::every(interval), move || {
-        ShardSweeper(Arc::clone(&region))
-    });
-    let schedule = Schedule::every(interval * COLD_INTERVALS).first_after(interval);
-    supervisor.spawn_worker(Spec::new("cold-sweeper"), schedule, move || {
-        ColdSweeper(Arc::clone(&reader))
-    });
+pub(super) fn start(writer: &Arc<PackWriter>, supervisor: &Supervisor) {
+    let schedule = Schedule::every(writer.region.options.pack_interval);
+    let shards = ShardSweeper(Arc::clone(writer));
+    supervisor.spawn_worker(Spec::new("shard-sweeper"), schedule, move || shards.clone());
+    let cold = ColdSweeper {
+        writer: Arc::clone(writer),
+        scanned_at: None,
+        pause: Duration::ZERO,
+    };
+    supervisor.spawn_worker(Spec::new("cold-sweeper"), schedule, move || cold.clone());
 }
 
 /// Lists the local shards in a bucket, each with its pack if the local catalog lists that shard.
@@ -61,69 +65,57 @@ pub(super) async fn list_shards(
     read.await
 }
 
-/// Deletes the local shards that the catalog does not claim. Returns whether there were any.
-pub(super) async fn sweep_shards(region: &PackRegion) -> Result<bool, RegionError> {
-    let (mut has_worked, mut result) = (false, Ok(()));
-    for bucket in 0..=u8::MAX {
-        let mut unlisted = Vec::new();
-        for (id, pack) in list_shards(region, bucket).await? {
-            let Some(Pack {
-                tier,
-                stripe: Some(stripe),
-                ..
-            }) = pack
-            else {
-                unlisted.push(id);
-                continue;
-            };
-            // The repairer replaces a shard that cannot be moved because it is corrupt.
-            if let Err(error) = region.shards.relocate(id, tier, stripe.shard_bytes).await {
-                tracing::debug!(%error, "failed to move a shard to another disk");
-            }
-        }
-        if !unlisted.is_empty() {
-            has_worked = true;
-            result = result.and(region.delete_unclaimed(unlisted).await);
-        }
-    }
-    result.map(|()| has_worked)
+/// Deletes the unlisted data that may contain unreferenced chunks of `owners`.
+pub(super) async fn erase(writer: &PackWriter, owners: &BTreeSet<ChunkOwner>) -> Result<(), RegionError> {
+    let orphans = Orphans::new(writer, Some(owners));
+    ShardSweep::run(&orphans).await?;
+    ColdSweep::run(&orphans, Directories::OfRegion, &mut None).await?;
+    // The markers contain the hashes of the erased chunks.
+    writer.region.chunks.purge_markers().await.map_err(unavailable)
 }
 
-/// Deletes the cold objects that are not in the catalog. Returns the number of active packs found.
-pub(super) async fn sweep_cold(reader: &PackReader) -> Result<u64, RegionError> {
-    let (region, mut active) = (&reader.region, 0);
-    let (Some(cold), Some(totals)) = (&reader.cold, region.catalog(|catalog| catalog.totals()).await?) else {
-        return Ok(0);
+fn start_scan(region: &PackRegion, sweep: Sweep) -> Ticket {
+    let ticket = region.stats.sweeps.start(sweep);
+    if ticket.should_expire {
+        tracing::warn!("an operator has ended the quarantine of unknown object data");
+        region.chunks.quarantine.expire_all();
+    }
+    ticket
+}
+
+fn finish_scan(region: &PackRegion, ticket: &Ticket, result: Result<(), RegionError>) -> Result<(), Failure> {
+    let node = region.identity.node;
+    let error = result.as_ref().err().map(|error| format!("{node}: {error}"));
+    region
+        .stats
+        .sweeps
+        .finish(ticket, region.chunks.quarantine.amounts(), error);
+    result.map_err(external)
+}
+
+/// Updates this node's quarantine records from the catalog. Another node may have adopted or
+/// deleted a pack for which this node used to be responsible.
+async fn update_records(region: &PackRegion) -> Result<(), RegionError> {
+    let quarantine = &region.chunks.quarantine;
+    if quarantine.amounts().values().any(|amount| amount.count > 0) {
+        quarantine.save_uptime().await;
+    }
+    let Some(totals) = region.catalog(|catalog| catalog.totals()).await? else {
+        return Ok(());
     };
-    let mut pages = cold
-        .store
-        .list(&cold.catalog_directory(totals.id))
-        .ready_chunks(limits::CHUNK_PAGE_MAX);
-    loop {
-        let page = async { pages.next().await.unwrap_or_default().into_iter().collect() };
-        let paths: Vec<String> = reader.on_cold(TIMEOUT, page).await.map_err(unavailable)?;
-        if paths.is_empty() {
-            return Ok(active);
-        }
-        let ids: Vec<PackId> = paths
-            .iter()
-            .filter_map(|path| PackId::parse(path.rsplit('/').next()?))
-            .collect();
-        region.catch_up().await?;
-        let listed = ids.clone();
-        let packs = region
-            .catalog(move |catalog| catalog.packs_if_complete(&listed))
-            .await?;
-        for (id, pack) in ids.into_iter().zip(packs.into_iter().flatten()) {
-            match pack {
-                Some(pack) => active += u64::from(pack.is_active()),
-                None => reader
-                    .on_cold(TIMEOUT, cold.store.remove(&cold.path(totals.id, id)))
-                    .await
-                    .map_err(unavailable)?,
-            }
+    quarantine.add_catalog(totals.id).await?;
+    for id in quarantine.held(UnknownKind::Packs).await? {
+        let pack = region.catalog(move |catalog| catalog.pack(id)).await?;
+        if !pack.is_some_and(|pack| matches!(pack.state, PackState::Retired { .. })) {
+            quarantine.remove(UnknownKind::Packs, id).await;
         }
     }
+    for id in quarantine.held(UnknownKind::ColdObjects).await? {
+        if region.catalog(move |catalog| catalog.pack(id)).await?.is_some() {
+            quarantine.remove(UnknownKind::ColdObjects, id).await;
+        }
+    }
+    Ok(())
 }
 
 /// Deletes the access times that are too old to keep a chunk out of the cold tier.
@@ -152,25 +144,63 @@ async fn expire_accesses(region: &PackRegion) -> Result<(), RegionError> {
     Ok(())
 }
 
-struct ShardSweeper(Arc<PackRegion>);
+#[derive(Clone)]
+struct ShardSweeper(Arc<PackWriter>);
+
+impl ShardSweeper {
+    async fn sweep(&self) -> Result<(), RegionError> {
+        let region = &self.0.region;
+        update_records(region).await?;
+        if region.is_member() {
+            ShardSweep::run(&Orphans::new(&self.0, None)).await?;
+        }
+        expire_accesses(region).await
+    }
+}
 
 impl Worker for ShardSweeper {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
-        let (region, started) = (&self.0, Instant::now());
-        expire_accesses(region).await.map_err(external)?;
-        let has_worked =
-            region.should_scan_catalog() && Box::pin(sweep_shards(region)).await.map_err(external)?;
-        Ok(next_scan(region.options.pack_interval, started, has_worked))
+        let region = &self.0.region;
+        let started = Instant::now();
+        let adopted = region.stats.sweeps.report().adopted;
+        let ticket = start_scan(region, Sweep::Shards);
+        finish_scan(region, &ticket, Box::pin(self.sweep()).await)?;
+        let report = region.stats.sweeps.report();
+        let may_be_needed =
+            report.amount(UnknownKind::Shards).count > 0 && Orphans::new(&self.0, None).is_data_missing();
+        let is_urgent = may_be_needed || report.adopted > adopted;
+        Ok(next_scan(region.options.pack_interval, started, is_urgent))
+    }
+
+    async fn notified(&mut self) {
+        self.0.region.stats.sweeps.requested(Sweep::Shards).await;
     }
 }
 
 /// Compares the cold store with the catalog, on the leader of the system partition.
-struct ColdSweeper(Arc<PackReader>);
+#[derive(Clone)]
+struct ColdSweeper {
+    writer: Arc<PackWriter>,
+    /// The end of the last successful scan.
+    scanned_at: Option<Instant>,
+    /// Minimum time between regular scans, which depends on their duration.
+    pause: Duration,
+}
 
 impl ColdSweeper {
-    async fn compare(&self) -> Result<(), RegionError> {
-        let region = &self.0.region;
-        let found = sweep_cold(&self.0).await?;
+    async fn compare(&self, directories: Directories) -> Result<(), RegionError> {
+        let mut found = None;
+        let swept = ColdSweep::run(&Orphans::new(&self.writer, None), directories, &mut found).await;
+        // An object that cannot be adopted or deleted must not hide the loss of other objects.
+        if let Some(found) = found {
+            self.retire_missing(found).await?;
+        }
+        swept
+    }
+
+    /// Retires the packs whose objects are missing, unless `found` accounts for all packs.
+    async fn retire_missing(&self, found: u64) -> Result<(), RegionError> {
+        let region = &self.writer.region;
         if region
             .catalog(|catalog| catalog.totals())
             .await?
@@ -184,7 +214,9 @@ impl ColdSweeper {
                 .iter()
                 .filter(|pack| pack.tier == Tier::Cold && pack.is_active())
             {
-                if !self.0.is_in_cold_store(pack.id).await? && region.retire(pack, true).await?.is_some() {
+                if !self.writer.reader.is_in_cold_store(pack.id).await?
+                    && region.retire(pack, true).await?.is_some()
+                {
                     tracing::error!(pack = %pack.id, "a pack is missing from the cold store; fetching its chunks from other regions");
                 }
             }
@@ -195,16 +227,35 @@ impl ColdSweeper {
 
 impl Worker for ColdSweeper {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
-        let (region, started) = (&self.0.region, Instant::now());
+        let region = &self.writer.region;
+        let ticket = start_scan(region, Sweep::Cold);
+        let is_leader = region.groups.leads_group(SYSTEM_PARTITION);
         // Other nodes list the store only to clear an error that they have recorded.
         let has_failed = region.stats.tally.lock().cold_error.is_some();
-        if region.should_scan_catalog() && (has_failed || region.groups.leads_group(SYSTEM_PARTITION)) {
-            Box::pin(self.compare()).await.map_err(external)?;
+        let is_urgent = ticket.is_requested || Orphans::new(&self.writer, None).is_data_missing();
+        let interval = region.options.pack_interval;
+        let (directories, pause) = if is_urgent {
+            (Directories::All, interval * URGENT_COLD_INTERVALS)
+        } else {
+            (Directories::OfRegion, self.pause.max(interval * COLD_INTERVALS))
+        };
+        let is_due = ticket.is_requested || self.scanned_at.is_none_or(|at| at.elapsed() >= pause);
+        let mut result = Ok(());
+        if is_due && region.is_member() && (is_leader || has_failed) {
+            let started = Instant::now();
+            result = Box::pin(self.compare(directories)).await;
+            self.scanned_at = result.is_ok().then(Instant::now);
+            self.pause = IDLE_THROTTLE.delay(started);
         }
-        Ok(next_scan(
-            region.options.pack_interval * COLD_INTERVALS,
-            started,
-            false,
-        ))
+        if !is_leader {
+            for kind in [UnknownKind::ColdObjects, UnknownKind::ForeignObjects] {
+                region.chunks.quarantine.set_amount(kind, Amount::default());
+            }
+        }
+        finish_scan(region, &ticket, result).map(|()| Next::Scheduled)
+    }
+
+    async fn notified(&mut self) {
+        self.writer.region.stats.sweeps.requested(Sweep::Cold).await;
     }
 }

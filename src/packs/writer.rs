@@ -13,7 +13,9 @@ use crate::model::chunk::{Chunk, ChunkId};
 use crate::model::errors::RegionError;
 use crate::model::ids::NodeId;
 use crate::model::limits;
-use crate::model::pack::{Contents, Extent, Pack, PackChange, PackId, PackState, Shard, ShardId, Stripe};
+use crate::model::pack::{
+    Contents, Extent, Pack, PackChange, PackDescription, PackId, PackState, Shard, ShardId, Stripe,
+};
 use crate::model::storage_class::Tier;
 use crate::model::striping::Scheme;
 use crate::packs::codec;
@@ -27,8 +29,8 @@ use crate::storage::crc64;
 
 /// Number of chunks that are read concurrently for a new pack.
 const READS_MAX: usize = 4;
-/// Timeout for uploading a cold pack, which allows for 1 Mbit/s.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(150);
+/// Timeout for transferring a cold pack, which allows for 1 Mbit/s.
+pub(super) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A chunk that is waiting to be written to a pack.
 pub(super) struct Queued {
@@ -139,12 +141,11 @@ impl PackWriter {
                 break;
             }
             let (started, id) = (Instant::now(), PackId(self.entropy.next_u64()));
-            let placement = match tier {
-                Tier::Cold => None,
-                _ => Some(RegionLayout::load(&self.region).await.place(tier, id)?),
-            };
+            let placement = self.place(tier, id).await?;
             let scheme = placement.as_ref().map(|(scheme, _)| *scheme);
-            let chunks = self.read_chunks(take_pack(&mut batch, scheme)).await?;
+            let count = fitting(batch.iter().map(|chunk| chunk.len as usize), scheme);
+            let chunks = self.read_chunks(&batch[..count]).await?;
+            batch = &batch[count..];
             if !chunks.is_empty() {
                 has_written |= self.write(id, tier, placement, chunks).await?;
             }
@@ -152,6 +153,30 @@ impl PackWriter {
             self.region.throttle(started).await;
         }
         Ok(has_written)
+    }
+
+    /// Packs chunks that were recovered from unlisted data. Returns whether a pack was written.
+    pub(super) async fn write_chunks(&self, tier: Tier, mut chunks: Vec<Chunk>) -> Result<bool, RegionError> {
+        let tier = self.effective_tier(tier);
+        let mut has_written = false;
+        while !chunks.is_empty() {
+            let _writing = self.generation.lock().await;
+            let id = PackId(self.entropy.next_u64());
+            let placement = self.place(tier, id).await?;
+            let scheme = placement.as_ref().map(|(scheme, _)| *scheme);
+            let count = fitting(chunks.iter().map(|chunk| chunk.bytes().len()), scheme);
+            let packed = chunks.drain(..count).collect();
+            has_written |= self.write(id, tier, placement, packed).await?;
+        }
+        Ok(has_written)
+    }
+
+    /// Returns the scheme and the holders of a new pack, or `None` for a cold pack.
+    async fn place(&self, tier: Tier, id: PackId) -> Result<Option<(Scheme, Vec<NodeId>)>, RegionError> {
+        match tier {
+            Tier::Cold => Ok(None),
+            _ => RegionLayout::load(&self.region).await.place(tier, id).map(Some),
+        }
     }
 
     /// Reads the queued chunks that have not moved. A later scan finds the unreadable chunks again.
@@ -217,12 +242,18 @@ impl PackWriter {
         {
             return Ok(false);
         }
-        // After a failure, the compactor aborts the pack and the sweeps delete its data.
+        // Only the writer can be sure that a failed pack was never active, and commit its deletion.
+        // After a crash, the compactor aborts the pack, and its data is quarantined.
         let mut active = intent.with_state(PackState::Active);
         let contents;
-        (active.stripe, contents) = match placement {
-            Some((scheme, holders)) => self.write_stripe(&intent, scheme, holders, chunks).await?,
-            None => (None, self.upload(id, chunks).await?),
+        (active.stripe, contents) = if let Some((scheme, holders)) = placement {
+            self.write_stripe(&intent, scheme, holders, chunks).await?
+        } else {
+            let uploaded = self.upload(id, chunks).await;
+            if uploaded.is_err() {
+                self.region.destroy(id, intent.revision, Vec::new()).await?;
+            }
+            (None, uploaded?)
         };
         self.region.commit(PackChange::Put(active, contents)).await
     }
@@ -267,15 +298,24 @@ impl PackWriter {
         };
         let (shards, data, contents) = self.region.database.blocking.run_background(encode).await?;
         let shard_bytes = data[0].len() as u32;
-        self.region.put_shards(pack.tier, &shards, data).await?;
-        Ok((
-            Some(Stripe {
+        let description = PackDescription {
+            catalog: self.region.catalog_id().await?,
+            tier: pack.tier,
+            stripe: Stripe {
                 scheme,
                 shard_bytes,
                 shards,
-            }),
+            },
             contents,
-        ))
+        };
+        let shards = &description.stripe.shards;
+        if let Err(error) = self.region.put_shards(&description, shards, data).await {
+            if self.region.destroy(id, revision, Vec::new()).await? {
+                self.region.discard(shards).await;
+            }
+            return Err(error);
+        }
+        Ok((Some(description.stripe), description.contents))
     }
 
     /// Uploads a cold pack. The store verifies the upload's signed hash. Reading the last chunk
@@ -317,14 +357,14 @@ impl PackWriter {
     }
 }
 
-/// Splits off the chunks that fit into one stripe, or into a cold pack if there is no scheme.
-fn take_pack<'a>(batch: &mut &'a [Queued], scheme: Option<Scheme>) -> &'a [Queued] {
+/// Returns how many chunks fit into one stripe, or into a cold pack if there is no scheme.
+fn fitting(sizes: impl Iterator<Item = usize>, scheme: Option<Scheme>) -> usize {
     let stripe_bytes = |scheme: Scheme| usize::from(scheme.data) * limits::SHARD_BYTES_MAX;
-    let (capacity, mut size) = (scheme.map_or(limits::COLD_PACK_BYTES_MAX, stripe_bytes), 0);
-    let fitting = batch.iter().take(limits::PACK_CHUNKS_MAX).take_while(|chunk| {
-        size += chunk.len as usize;
-        size <= capacity
+    let capacity = scheme.map_or(limits::COLD_PACK_BYTES_MAX, stripe_bytes);
+    let mut total = 0;
+    let fitting = sizes.take(limits::PACK_CHUNKS_MAX).take_while(|size| {
+        total += size;
+        total <= capacity
     });
-    let count = fitting.count();
-    batch.split_off(..count).expect("the count is at most the length")
+    fitting.count()
 }

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 
-use crate::model::chunk::ChunkId;
-use crate::model::pack::PackId;
+use crate::model::chunk::{Chunk, ChunkId};
+use crate::model::pack::{Extent, PackId};
 use crate::model::placement::{CopyId, GLOBAL};
 
 /// Error from a cold store operation. The text names the object.
@@ -41,6 +41,12 @@ pub trait ColdStore: Send + Sync + 'static {
     /// [`ColdError`].
     async fn read(&self, path: &str, range: Range<u32>) -> Result<Bytes, ColdError>;
 
+    /// Downloads an object, and returns its intact chunks with their positions.
+    ///
+    /// # Errors
+    /// [`ColdError::Missing`] or [`ColdError::Unavailable`].
+    async fn read_all(&self, path: &str) -> Result<Vec<(Chunk, Extent)>, ColdError>;
+
     /// Returns whether an object exists.
     ///
     /// # Errors
@@ -55,6 +61,52 @@ pub trait ColdStore: Send + Sync + 'static {
 
     /// Lists the paths of all objects below a directory, in any order.
     fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>>;
+}
+
+/// Returns the intact chunks of an object. Each record follows its 32-bit big-endian length. `open`
+/// receives a record's offset and bytes, and returns a chunk's ID followed by its data.
+///
+/// # Errors
+/// Returns an error of `open` other than [`ColdError::Corrupt`], unless another record is intact.
+pub fn parse_records(
+    object: &[u8],
+    open: impl Fn(u32, &[u8]) -> Result<Bytes, ColdError>,
+) -> Result<Vec<(Chunk, Extent)>, ColdError> {
+    let mut chunks = Vec::new();
+    let mut failure = None;
+    let mut rest = object;
+    while let Some((length, tail)) = rest.split_first_chunk() {
+        let stored_len = u32::from_be_bytes(*length);
+        let offset = (object.len() - tail.len()) as u32;
+        let Some((record, next)) = tail.split_at_checked(stored_len as usize) else {
+            break;
+        };
+        rest = next;
+        let plain = match open(offset, record) {
+            Ok(plain) => plain,
+            Err(ColdError::Corrupt(_)) => continue,
+            Err(error) => {
+                failure = Some(error);
+                continue;
+            }
+        };
+        let Some(id) = plain.first_chunk().copied().map(ChunkId::from_bytes) else {
+            continue;
+        };
+        let chunk = Chunk::new(id.scope(), plain.slice(ChunkId::BYTES..));
+        let len = chunk.bytes().len() as u32;
+        if chunk.id() == id {
+            chunks.push((
+                chunk,
+                Extent {
+                    offset,
+                    stored_len,
+                    len,
+                },
+            ));
+        }
+    }
+    failure.filter(|_| chunks.is_empty()).map_or(Ok(chunks), Err)
 }
 
 /// One engine's part of the region's cold store.

@@ -8,7 +8,7 @@ use std::ops::Range;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::model::pack::{ShardId, ShardState};
+use crate::model::pack::{PackDescription, ShardId, ShardState};
 use crate::model::storage_class::Tier;
 use crate::model::storage_report::DiskReport;
 use crate::ports::store::StoreError;
@@ -31,7 +31,37 @@ pub trait ShardStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if no disk has room, or the write fails.
-    async fn put(&self, id: ShardId, tier: Tier, bytes: Bytes) -> Result<(), ShardError>;
+    async fn put(
+        &self,
+        id: ShardId,
+        tier: Tier,
+        bytes: Bytes,
+        description: Option<PackDescription>,
+    ) -> Result<(), ShardError>;
+
+    /// Adds or replaces the description of a stored shard.
+    ///
+    /// # Errors
+    /// Fails if the shard cannot be read or rewritten.
+    async fn describe(&self, id: ShardId, description: PackDescription) -> Result<(), ShardError>;
+
+    /// Returns the description of a shard, or `None` if it is absent or corrupt.
+    ///
+    /// # Errors
+    /// Fails if the runtime is shutting down.
+    async fn description(&self, id: ShardId) -> Result<Option<PackDescription>, ShardError>;
+
+    /// Returns whether a shard has a description, without verifying the description.
+    ///
+    /// # Errors
+    /// Fails if the shard is missing.
+    async fn is_described(&self, id: ShardId) -> Result<bool, ShardError>;
+
+    /// Returns the space that a shard takes.
+    ///
+    /// # Errors
+    /// Fails if the shard is missing.
+    async fn stored_bytes(&self, id: ShardId) -> Result<u64, ShardError>;
 
     /// Reads and verifies a byte range of a shard.
     ///
@@ -60,11 +90,11 @@ pub trait ShardStore: Send + Sync + 'static {
     async fn list(&self, bucket: u8) -> Result<Vec<ShardId>, ShardError>;
 
     /// Rewrites a shard of `len` bytes if it is on a draining disk, on a disk of the wrong class,
-    /// or not encrypted although it should be.
+    /// or not encrypted although it should be. Without `len`, a truncated shard may go undetected.
     ///
     /// # Errors
     /// Fails if the shard must be moved but cannot be.
-    async fn relocate(&self, id: ShardId, tier: Tier, len: u32) -> Result<(), ShardError>;
+    async fn relocate(&self, id: ShardId, tier: Tier, len: Option<u32>) -> Result<(), ShardError>;
 
     /// Returns the node's disks as of their last check. Does not block.
     fn disks(&self) -> Vec<DiskReport>;

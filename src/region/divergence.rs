@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 
 use crate::model::consensus::GroupId;
 use crate::model::ids::{NodeId, PartitionId};
+use crate::model::quarantine::QUARANTINE_DAYS;
 use crate::model::raft::Term;
 use crate::model::vector::VersionVector;
 use crate::region::client::NodeClient;
@@ -28,7 +29,7 @@ use crate::wire::raft::StoredVote;
 
 /// Maximum time to keep a diverged replica when the group has no quorum without that replica. The
 /// group accepts no writes during this time. Afterward, the replica is discarded.
-const SALVAGE_TIMEOUT_MS: u64 = 30_000;
+const SALVAGE_TIMEOUT_MS: u64 = QUARANTINE_DAYS as u64 * 24 * 3_600_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs both sides of the protocol that merges a diverged replica into the leader's replica.
@@ -124,6 +125,12 @@ impl Salvager {
                 "rebuilding a replica that diverged when other nodes were restored from a snapshot; the leader has all of its writes"
             ),
             Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { missing_changes })) => {
+                if divergence.stalled_since.is_none() {
+                    tracing::error!(
+                        %region, %group, leader = %node, missing_changes,
+                        "this replica has writes that the restored nodes are missing, and merging them needs a quorum: start the region's other nodes"
+                    );
+                }
                 if now.millis_since(*divergence.stalled_since.get_or_insert(now)) < SALVAGE_TIMEOUT_MS {
                     return;
                 }

@@ -200,6 +200,7 @@ impl TestNode {
             Arc::clone(&cluster_clock),
         );
         let parts = HandleParts {
+            quarantine: std::time::Duration::MAX,
             parent: None,
             shards: Arc::<MemoryShards>::default(),
             identity,

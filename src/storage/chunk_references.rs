@@ -8,11 +8,12 @@ use std::time::Duration;
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::object::ChunkId;
+use crate::model::quarantine::Uptime;
 use crate::model::record::RowId;
 use crate::ports::store::{Family, Store, StoreError};
 use crate::wire::keys::references::{ReferenceKey, Referrer};
 use crate::wire::keys::row::RowKey;
-use crate::wire::values::decode_unused_since;
+use crate::wire::values::{decode_held_chunk, decode_unused_since};
 
 pub(super) fn reference_key(chunk: ChunkId, referrer: Referrer) -> Vec<u8> {
     ReferenceKey { chunk, referrer }.encode()
@@ -43,17 +44,34 @@ pub(super) struct ReferenceStatus {
     /// Time at which the chunk was found to be unreferenced by any row, directly or through a
     /// manifest.
     pub(super) unused_since: Option<WallTime>,
+    /// Whether a committed change has removed a reference to the chunk or to a manifest that lists it.
+    pub(super) is_released: bool,
+    /// Start of the quarantine, if the chunk was not released when it was found to be unreferenced.
+    pub(super) held_since: Option<Uptime>,
+}
+
+/// Returns whether the value of a marker records a release.
+fn is_release(marker: &[u8]) -> bool {
+    marker.is_empty() || decode_unused_since(marker).is_ok()
 }
 
 impl ReferenceStatus {
     pub(super) fn read(store: &dyn Store, chunk: &ChunkId) -> Result<Self, StoreError> {
         let (mut status, mut has_owner) = (Self::default(), Ok(false));
+        let mut manifests = Vec::new();
         visit_referrers(store, chunk, |referrer, value| {
             match referrer {
-                Some(Referrer::Unreferenced) => status.unused_since = decode_unused_since(value).ok(),
+                Some(Referrer::Unreferenced) => {
+                    let held = decode_held_chunk(value).ok();
+                    status.is_released = is_release(value);
+                    status.held_since = held.map(|held| held.since);
+                    status.unused_since =
+                        held.map_or(decode_unused_since(value).ok(), |held| Some(held.unused_since));
+                }
                 Some(Referrer::Manifest(manifest)) if manifest == *chunk => status.is_manifest = true,
                 Some(Referrer::Manifest(manifest)) => {
                     status.is_used = true;
+                    manifests.push(manifest);
                     has_owner = referencing_row(store, &manifest).map(|row| row.is_some());
                 }
                 // Conservatively treat an undecodable key as a reference.
@@ -65,6 +83,16 @@ impl ReferenceStatus {
             }
         })?;
         status.has_owner = has_owner?;
+        while !status.has_owner
+            && !status.is_released
+            && let Some(manifest) = manifests.pop()
+        {
+            let marker = store.get(
+                Family::References,
+                &reference_key(manifest, Referrer::Unreferenced),
+            )?;
+            status.is_released = marker.is_some_and(|marker| is_release(&marker));
+        }
         Ok(status)
     }
 
@@ -79,6 +107,7 @@ impl ReferenceStatus {
 #[derive(Default, Clone)]
 pub(super) struct Referrers {
     pub(super) has_rows: bool,
+    pub(super) has_marker: bool,
     pub(super) manifests: Vec<ChunkId>,
 }
 
@@ -102,7 +131,7 @@ pub(super) fn referenced_after(
         match key.referrer {
             Referrer::Row(_) => referrers.has_rows = true,
             Referrer::Manifest(manifest) => referrers.manifests.push(manifest),
-            Referrer::Unreferenced => {}
+            Referrer::Unreferenced => referrers.has_marker = true,
         }
         ControlFlow::Continue(())
     })?;

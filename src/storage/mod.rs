@@ -28,6 +28,7 @@ mod node_chunks;
 pub mod pack_catalog;
 pub mod partition;
 pub mod permissions;
+mod quarantine;
 mod rocks;
 mod rocks_codec;
 mod rocks_deletions;
@@ -59,7 +60,7 @@ pub use commit_queue::{CommitBatch, CommitQueue};
 pub use committer::NoopCommitObserver;
 pub use committer::{CommitObserver, CommitReport, CommitterThread};
 pub use database::Database;
-pub use disks::{DiskError, Disks, PLACEMENTS_DIRECTORY};
+pub use disks::{DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner, Disks, PLACEMENTS_DIRECTORY};
 pub use fingerprint::Fingerprint;
 pub use identity::{
     ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation, check_format,
@@ -70,6 +71,7 @@ pub(crate) use identity::{decode as decode_identity, encode as encode_identity};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::{FailedWrite, MemoryStore};
 pub use node_chunks::{Garbage, NodeChunks};
+pub use quarantine::Quarantine;
 pub use rocks::{EngineStats, RocksStore};
 pub use rocks_encryption::is_encrypted;
 pub use rocks_open::OpenReport;

@@ -7,7 +7,8 @@
 //!
 //! A chunk is deleted once no manifest lists it and a full grace period has passed since it was
 //! last put or needed by a row. A writer can therefore reference a recently put or referenced chunk
-//! without coordinating with garbage collection (decision 0039).
+//! without coordinating with garbage collection (decision 0039). A chunk that no committed change
+//! has released is also quarantined, because its rows may return (decision 0096).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use crate::model::limits;
 use crate::model::missing_chunks::MissingChunks;
 use crate::model::object::ChunkId;
 use crate::model::partition_set::PartitionSet;
+use crate::model::quarantine::{Evidence, HeldChunk, Uptime};
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
 use crate::ports::clock::Clock;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet, commit};
@@ -35,9 +37,10 @@ use crate::storage::database::Database;
 use crate::storage::new_references::ReferenceQueue;
 use crate::storage::pack_catalog::PackCatalog;
 use crate::storage::partition::ReadError;
+use crate::storage::quarantine::Quarantine;
 use crate::wire::keys::references::Referrer;
 use crate::wire::manifest;
-use crate::wire::values::encode_unused_since;
+use crate::wire::values::{encode_held_chunk, encode_unused_since};
 
 /// Maximum number of index changes per write set. Sets this small are accepted even on a full disk
 /// ([`WriteSet::is_trim`]).
@@ -51,6 +54,8 @@ type Change = (Vec<u8>, Option<Vec<u8>>);
 pub struct Garbage {
     pub id: ChunkId,
     is_manifest: bool,
+    /// Start of the quarantine, if no committed change has released the chunk.
+    held_since: Option<Uptime>,
 }
 
 /// The result of checking a page of chunks against the reference index.
@@ -67,19 +72,36 @@ impl GarbageScan {
         chunks: Vec<ChunkId>,
         grace: Duration,
         now: WallTime,
+        uptime: Uptime,
     ) -> Result<Self, StoreError> {
         let mut scan = Self::default();
         for chunk in chunks {
             let status = ReferenceStatus::read(store, &chunk)?;
             let unused_marker = |value| (reference_key(chunk, Referrer::Unreferenced), value);
-            match status.unused_since {
-                Some(_) if status.has_owner => scan.changes.push(unused_marker(None)),
-                None if !status.has_owner => scan.changes.push(unused_marker(Some(encode_unused_since(now)))),
-                Some(_) if status.is_unused_for(grace, now) => scan.garbage.push(Garbage {
+            if status.has_owner {
+                if status.is_released || status.unused_since.is_some() {
+                    scan.changes.push(unused_marker(None));
+                }
+                continue;
+            }
+            let unused_since = status.unused_since.unwrap_or(now);
+            let is_new = status.unused_since.is_none();
+            if status.is_released && (is_new || status.held_since.is_some()) {
+                scan.changes
+                    .push(unused_marker(Some(encode_unused_since(unused_since))));
+            } else if is_new {
+                let held = HeldChunk {
+                    since: uptime,
+                    unused_since,
+                };
+                scan.changes.push(unused_marker(Some(encode_held_chunk(held))));
+            }
+            if status.is_unused_for(grace, now) {
+                scan.garbage.push(Garbage {
                     id: chunk,
                     is_manifest: status.is_manifest,
-                }),
-                _ => {}
+                    held_since: status.held_since.filter(|_| !status.is_released),
+                });
             }
         }
         Ok(scan)
@@ -97,15 +119,22 @@ pub struct NodeChunks {
     pub new_references: ReferenceQueue,
     /// State of the sweeps that remove unreferenced chunks before their grace period ends.
     pub sweeps: ChunkSweeps,
+    pub quarantine: Quarantine,
     backlog: Mutex<MissingChunks>,
 }
 
 impl NodeChunks {
     /// Adds reference tracking to the chunk store `chunks`. `database` holds the rows that
-    /// reference the chunks.
+    /// reference the chunks. Unknown data is kept for the period `quarantine`.
     #[must_use]
-    pub fn new(chunks: Arc<dyn ChunkStore>, database: Database, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(
+        chunks: Arc<dyn ChunkStore>,
+        database: Database,
+        clock: Arc<dyn Clock>,
+        quarantine: Duration,
+    ) -> Self {
         Self {
+            quarantine: Quarantine::new(database.clone(), Arc::clone(&clock), quarantine),
             chunks,
             database,
             clock,
@@ -153,6 +182,7 @@ impl NodeChunks {
             // scan removes them.
             let referrers = Referrers {
                 has_rows: false,
+                has_marker: false,
                 manifests: vec![id],
             };
             let listed = listed.iter().chain([&id]);
@@ -405,10 +435,129 @@ impl NodeChunks {
         grace: Duration,
         now: WallTime,
     ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
+        let (mut garbage, next) = self.unreferenced_after(after, grace, now).await?;
+        garbage.retain(|chunk| !self.is_quarantined(chunk));
+        Ok((garbage, next))
+    }
+
+    /// Like [`Self::garbage_after`], but includes the chunks in quarantine.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn unreferenced_after(
+        &self,
+        after: Option<ChunkId>,
+        grace: Duration,
+        now: WallTime,
+    ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
         self.garbage_in(self.chunks.list(after).await?, grace, now).await
     }
 
-    /// Like [`Self::garbage_after`], but considers only chunks that belong to `owner`.
+    #[must_use]
+    pub fn is_quarantined(&self, chunk: &Garbage) -> bool {
+        chunk
+            .held_since
+            .is_some_and(|since| !self.quarantine.has_expired(since))
+    }
+
+    /// Removes the quarantined chunks from `garbage`, except for those that were put since the
+    /// engine started. Those belong to failed uploads, because a restore requires a restart.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn retain_sweepable(&self, garbage: &mut Vec<Garbage>) -> Result<(), ChunkError> {
+        if !garbage.iter().any(|chunk| self.is_quarantined(chunk)) {
+            return Ok(());
+        }
+        let ids: Vec<ChunkId> = garbage.iter().map(|chunk| chunk.id).collect();
+        let mut infos = self.chunks.describe(&ids).await?.into_iter();
+        // The age is zero if the clock was set back.
+        let recent = Duration::from_millis(1)..=self.quarantine.running_for();
+        garbage.retain(|chunk| {
+            let is_recent = infos
+                .next()
+                .flatten()
+                .is_some_and(|info| recent.contains(&info.age));
+            is_recent || !self.is_quarantined(chunk)
+        });
+        Ok(())
+    }
+
+    /// Returns this node's evidence for each chunk.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn evidence(&self, ids: Vec<ChunkId>) -> Result<Vec<Evidence>, ChunkError> {
+        let present = self.chunks.has(&ids).await?;
+        let read = move |store: &dyn Store| {
+            let mut evidence = Vec::new();
+            for (id, has_replica) in ids.iter().zip(present) {
+                let status = ReferenceStatus::read(store, id)?;
+                evidence.push(Evidence {
+                    is_referenced: status.has_owner,
+                    has_replica,
+                    is_released: status.is_released && !status.has_owner,
+                });
+            }
+            Ok(evidence)
+        };
+        Ok(self.read_index(read).await?)
+    }
+
+    /// Deletes the markers of all chunks that are referenced, or neither on this node nor in a pack.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn purge_markers(&self) -> Result<(), ChunkError> {
+        let mut after = None;
+        loop {
+            let (page, has_more) = self
+                .read_index(move |store| referenced_after(store, after))
+                .await?;
+            after = page.last_key_value().map(|(chunk, _)| *chunk);
+            let marked = page.into_iter().filter(|(_, referrers)| referrers.has_marker);
+            let marked = marked.map(|(chunk, _)| chunk).collect();
+            self.purge_markers_of(marked).await?;
+            if !has_more {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn purge_markers_of(&self, chunks: Vec<ChunkId>) -> Result<(), ChunkError> {
+        if chunks.is_empty() {
+            return Ok(());
+        }
+        let infos = self.chunks.describe(&chunks).await?;
+        let read = move |store: &dyn Store| {
+            let mut changes = Vec::new();
+            for (chunk, info) in chunks.into_iter().zip(infos) {
+                let is_gone = info.is_none() && !is_packed(store, &chunk)?;
+                if is_gone || ReferenceStatus::read(store, &chunk)?.has_owner {
+                    changes.push((reference_key(chunk, Referrer::Unreferenced), None));
+                }
+            }
+            Ok(changes)
+        };
+        Ok(self.apply_changes(self.read_index(read).await?).await?)
+    }
+
+    /// Copies the release record of a manifest to its packed chunks, which outlive the manifest.
+    async fn release_listed(&self, listed: Vec<ChunkId>) -> Result<(), StoreError> {
+        let read = move |store: &dyn Store| {
+            let mut changes = Vec::new();
+            for chunk in listed {
+                let status = ReferenceStatus::read(store, &chunk)?;
+                if status.is_released && status.unused_since.is_none() && is_packed(store, &chunk)? {
+                    changes.push((reference_key(chunk, Referrer::Unreferenced), Some(Vec::new())));
+                }
+            }
+            Ok(changes)
+        };
+        self.apply_changes(self.read_index(read).await?).await
+    }
+
+    /// Like [`Self::unreferenced_after`], but considers only chunks that belong to `owner`.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -430,8 +579,12 @@ impl NodeChunks {
         grace: Duration,
         now: WallTime,
     ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
-        let read = move |store: &dyn Store| GarbageScan::run(store, ids, grace, now);
+        let uptime = self.quarantine.now();
+        let read = move |store: &dyn Store| GarbageScan::run(store, ids, grace, now, uptime);
         let GarbageScan { changes, garbage } = self.read_index(read).await?;
+        if !changes.is_empty() {
+            self.quarantine.save_uptime().await;
+        }
         self.apply_changes(changes).await?;
         Ok((garbage, next))
     }
@@ -444,7 +597,7 @@ impl NodeChunks {
     pub async fn remove(&self, garbage: Vec<Garbage>, grace: Duration) -> Result<u64, ChunkError> {
         let (mut removed, mut chunks) = (0, Vec::new());
         // Remove manifests first, so that the chunks they list can be removed in the same pass.
-        for Garbage { id, is_manifest } in garbage {
+        for Garbage { id, is_manifest, .. } in garbage {
             match is_manifest {
                 true => removed += self.remove_manifest(id, grace).await?,
                 false => chunks.push(id),
@@ -452,10 +605,7 @@ impl NodeChunks {
         }
         if !chunks.is_empty() {
             removed += self.chunks.remove(&chunks, grace, self.is_used()).await?;
-            let present = self.chunks.has(&chunks).await?;
-            let gone = chunks.into_iter().zip(present).filter(|(_, present)| !present);
-            let unused_markers = gone.map(|(chunk, _)| (reference_key(chunk, Referrer::Unreferenced), None));
-            self.apply_changes(unused_markers.collect()).await?;
+            self.purge_markers_of(chunks).await?;
         }
         Ok(removed)
     }
@@ -472,11 +622,12 @@ impl NodeChunks {
         };
         let removed = self.chunks.remove(&[id], grace, self.is_used()).await?;
         if removed > 0 {
+            self.release_listed(listed.iter().map(|chunk| chunk.id).collect())
+                .await?;
             let listed = listed.iter().map(|chunk| chunk.id).chain([id]);
             let references = listed.map(|chunk| (reference_key(chunk, Referrer::Manifest(id)), None));
-            let unused_marker = (reference_key(id, Referrer::Unreferenced), None);
-            self.apply_changes(references.chain([unused_marker]).collect())
-                .await?;
+            self.apply_changes(references.collect()).await?;
+            self.purge_markers_of(vec![id]).await?;
         }
         Ok(removed)
     }
@@ -515,6 +666,10 @@ impl NodeChunks {
     async fn write(&self, set: WriteSet, durability: Durability) -> Result<(), StoreError> {
         commit(self.database.committer.as_ref(), set, durability).await
     }
+}
+
+fn is_packed(store: &dyn Store, chunk: &ChunkId) -> Result<bool, StoreError> {
+    Ok(PackCatalog(store).locate(chunk).map_err(store_error)?.is_some())
 }
 
 fn store_error(error: ReadError) -> StoreError {

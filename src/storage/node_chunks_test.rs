@@ -60,6 +60,10 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
+        Self::with_quarantine(GRACE)
+    }
+
+    fn with_quarantine(quarantine: Duration) -> Self {
         let (store, clock) = (Arc::<MemoryStore>::default(), Arc::<ManualClock>::default());
         let memory = Arc::<ChunkMemory>::default();
         let chunks = MemoryChunks::open(Arc::clone(&memory), Arc::<ManualClock>::clone(&clock));
@@ -70,6 +74,7 @@ impl Fixture {
                 Arc::new(chunks),
                 database(rows, committer),
                 Arc::<ManualClock>::clone(&clock),
+                quarantine,
             ),
             memory,
             store,
@@ -99,10 +104,14 @@ impl Fixture {
             let key = ReferenceKey::for_row(chunk, &row);
             match is_referenced {
                 true => set.put(Family::References, &key, &[]),
-                // Mirrors the row writer, which also clears the unused-since marker.
+                // Mirrors the row writer, which also records the release.
                 false => {
                     set.delete(Family::References, &key);
-                    set.delete(Family::References, &reference_key(*chunk, Referrer::Unreferenced));
+                    set.put(
+                        Family::References,
+                        &reference_key(*chunk, Referrer::Unreferenced),
+                        &[],
+                    );
                 }
             }
         }
@@ -168,6 +177,32 @@ async fn unreferenced_chunk_is_removed_after_grace_period() {
     let pin = fixture.chunks.stored().pin(chunk);
     assert_eq!(fixture.collect().await, 0, "the chunk is pinned");
     drop(pin);
+    assert_eq!((fixture.collect().await, fixture.references()), (1, 0));
+}
+
+#[tokio::test]
+async fn chunk_without_a_deletion_is_quarantined_regardless_of_the_wall_clock() {
+    let fixture = Fixture::with_quarantine(7 * GRACE);
+    let unknown = fixture.put(b"unknown").await;
+    let listed = fixture.put(b"listed").await;
+    let manifest = fixture.put_manifest(&[listed]).await;
+    fixture.set_referenced(1, &[manifest], false);
+    fixture.collect().await;
+    fixture.clock.advance(6 * GRACE);
+    fixture.collect().await;
+    assert_eq!(
+        fixture.has(&[unknown, listed, manifest]).await,
+        [true, false, false]
+    );
+
+    let next_year = fixture.clock.now().plus(10_000 * GRACE);
+    let (garbage, _) = fixture
+        .chunks
+        .garbage_after(None, GRACE, next_year)
+        .await
+        .unwrap();
+    assert!(garbage.is_empty());
+    fixture.clock.advance(GRACE);
     assert_eq!((fixture.collect().await, fixture.references()), (1, 0));
 }
 
@@ -271,6 +306,7 @@ async fn manifest_stored_by_failed_write_keeps_its_references() {
         Arc::new(files),
         database(rows, committer),
         Arc::<ManualClock>::clone(&fixture.clock),
+        GRACE,
     );
     // This put creates the segment file.
     let (chunk, _) = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
@@ -365,9 +401,11 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
         Arc::new(files),
         database(Arc::clone(&rows), committer),
         Arc::<ManualClock>::clone(&fixture.clock),
+        GRACE,
     );
     let fixture = Fixture { chunks, ..fixture };
     let unused = fixture.put(b"unused").await;
+    fixture.set_referenced(9, &[unused], false);
     fixture.clock.advance(GRACE);
     assert_eq!(
         fixture.collect().await,

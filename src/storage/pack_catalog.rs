@@ -13,6 +13,10 @@ use crate::storage::partition::{ReadError, read_value, scan};
 use crate::wire::keys::{chunks, packs as keys};
 use crate::wire::packs::{decode, encode};
 
+/// Number of deletion records per key. The catalog thus keeps about the latest million records, in
+/// 9 MiB and without a clock. Data whose record has been dropped is quarantined.
+const DELETIONS_PER_KEY: usize = 16;
+
 /// The pack catalog in a store.
 #[derive(Clone, Copy)]
 pub struct PackCatalog<'a>(pub &'a dyn Store);
@@ -31,8 +35,17 @@ impl PackCatalog<'_> {
         self.get(&keys::pack(id))
     }
 
+    /// Returns whether a pack has a deletion record.
+    pub fn is_deleted(self, id: PackId) -> Result<bool, ReadError> {
+        Ok(self.deletions(id)?.contains(&id))
+    }
+
+    fn deletions(self, id: PackId) -> Result<Vec<PackId>, ReadError> {
+        Ok(self.get(&keys::deletions(id))?.unwrap_or_default())
+    }
+
     /// Returns the records of `ids` from one consistent view, or `None` if the catalog is empty or
-    /// incomplete. A missing record therefore proves that the pack does not exist.
+    /// incomplete.
     pub fn packs_if_complete(self, ids: &[PackId]) -> Result<Option<Vec<Option<Pack>>>, ReadError> {
         let wanted = ids
             .iter()
@@ -102,19 +115,29 @@ impl PackCatalog<'_> {
     pub(super) fn apply(self, change: &PackChange, set: &mut WriteSet) -> Result<Vec<ChunkId>, ReadError> {
         let (id, expected, after) = match change {
             PackChange::Put(pack, _) => (pack.id, pack.revision.wrapping_sub(1), Some(pack)),
-            PackChange::Delete { id, revision, .. } => (*id, *revision, None),
+            PackChange::Delete { id, revision, .. } | PackChange::Destroy { id, revision, .. } => {
+                (*id, *revision, None)
+            }
         };
         let before = self.pack(id)?;
-        if before.as_ref().map_or(0, |pack| pack.revision) != expected {
+        if before.as_ref().map_or(0, |pack| pack.revision) != expected || self.is_deleted(id)? {
             return Ok(Vec::new());
         }
         let affected = match change {
             PackChange::Put(pack, contents) => self.put(pack, contents, set)?,
-            PackChange::Delete { released, .. } => match self.delete(id, released, set)? {
-                Some(unindexed) => unindexed,
-                None => return Ok(Vec::new()),
-            },
+            PackChange::Delete { released, .. } | PackChange::Destroy { released, .. } => {
+                match self.delete(id, released, set)? {
+                    Some(unindexed) => unindexed,
+                    None => return Ok(Vec::new()),
+                }
+            }
         };
+        if matches!(change, PackChange::Destroy { .. }) {
+            let mut deletions = self.deletions(id)?;
+            deletions.insert(0, id);
+            deletions.truncate(DELETIONS_PER_KEY);
+            set.put(Family::Packs, &keys::deletions(id), &encode(&deletions));
+        }
         let mut totals = self.totals()?.unwrap_or(CatalogTotals {
             id,
             cold_packs: 0,

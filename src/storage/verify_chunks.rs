@@ -102,7 +102,11 @@ pub fn verify_chunks(
         chunks.without_owner += u64::from(!status.has_owner);
         // `<=`: the same boundary as in `ReferenceStatus`. Chunks listed in a manifest become
         // collectable with the manifest.
-        if put_at.plus(unused_for) <= now && !status.is_used && status.is_unused_for(unused_for, now) {
+        if put_at.plus(unused_for) <= now
+            && status.is_released
+            && !status.is_used
+            && status.is_unused_for(unused_for, now)
+        {
             chunks.unused.add(id.to_string());
         }
         if read.is_err() {

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::chunk::ChunkId;
 use crate::model::limits;
-use crate::model::pack::{PackChange, Shard, ShardId};
+use crate::model::pack::{PackChange, PackDescription, Shard, ShardId};
 use crate::model::partition_set::PartitionSet;
+use crate::model::quarantine::QuarantineAction;
 use crate::model::storage_class::{Demand, Tier};
 use crate::wire::codec::{self, DecodeError};
 
@@ -40,7 +41,7 @@ pub enum PackRequest {
     ReadShard(ShardId, Range<u32>),
     /// Returns the state of each shard.
     ProbeShards(Vec<ShardId>),
-    /// Deletes a shard that the catalog no longer claims.
+    /// Deletes a shard that the sender has removed from the catalog.
     DeleteShard(ShardId),
     /// Returns a [`Survey`] of the chunks.
     Survey {
@@ -50,6 +51,15 @@ pub enum PackRequest {
     },
     /// Returns a [`StorageReport`](crate::model::storage_report::StorageReport).
     Report,
+    /// Like `PutShard`, but stores the description with the shard. Requires feature level 3, as do
+    /// all later variants.
+    PutDescribedShard(Shard, PackDescription, Bytes),
+    /// Returns the IDs of the shards in a [bucket](crate::model::pack::PackId::bucket).
+    ListShards(u8),
+    /// Returns the [`Evidence`](crate::model::quarantine::Evidence) for each chunk.
+    Evidence(Vec<ChunkId>),
+    /// Returns a [`QuarantineReport`](crate::model::quarantine::QuarantineReport).
+    Quarantine(QuarantineAction),
 }
 
 impl PackRequest {
@@ -59,10 +69,13 @@ impl PackRequest {
         match self {
             Self::Commit(change) => change.is_valid(),
             Self::PutShard(_, _, bytes) => (1..=limits::SHARD_BYTES_MAX).contains(&bytes.len()),
+            Self::PutDescribedShard(_, description, bytes) => {
+                description.is_valid() && bytes.len() == description.stripe.shard_bytes as usize
+            }
             Self::ReadShard(_, range) => !range.is_empty() && range.end as usize <= limits::SHARD_BYTES_MAX,
             Self::ProbeShards(shards) => shards.len() <= limits::CHUNK_PAGE_MAX,
-            Self::Survey { chunks, .. } => chunks.len() <= limits::CHUNK_PAGE_MAX,
-            Self::DeleteShard(_) | Self::Report => true,
+            Self::Survey { chunks, .. } | Self::Evidence(chunks) => chunks.len() <= limits::CHUNK_PAGE_MAX,
+            Self::DeleteShard(_) | Self::Report | Self::ListShards(_) | Self::Quarantine(_) => true,
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::model::ids::{ReplicaId, Seq};
 use crate::model::lineage::Lineage;
 use crate::model::object::ObjectValue;
 use crate::model::partition::PartitionState;
+use crate::model::quarantine::HeldChunk;
 use crate::model::record::{RecordType, RowId, Version};
 use crate::model::rows::{LossReason, LostValue, Row, Summary};
 use crate::model::usage::Usage;
@@ -32,6 +33,8 @@ const CONFLICT_LOG_FORMAT: u8 = 1;
 const TYPED_CONFLICT_LOG_FORMAT: u8 = 2;
 const LOST_OBJECT_FORMAT: u8 = 1;
 const UNUSED_FORMAT: u8 = 1;
+/// Shares its keys with [`UNUSED_FORMAT`]. Earlier releases replace a marker in this format.
+const HELD_FORMAT: u8 = 2;
 
 /// Encodes a row in its canonical form, which digests hash.
 ///
@@ -99,6 +102,20 @@ pub fn encode_unused_since(since: WallTime) -> Vec<u8> {
 /// [`DecodeError`] if the input is malformed.
 pub fn decode_unused_since(bytes: &[u8]) -> Result<WallTime, DecodeError> {
     codec::decode_versioned("a chunk's unused-since time", UNUSED_FORMAT, bytes)
+}
+
+/// Encodes the marker of an unreferenced chunk that no deletion has released.
+#[must_use]
+pub fn encode_held_chunk(held: HeldChunk) -> Vec<u8> {
+    codec::encode_versioned(HELD_FORMAT, &held)
+}
+
+/// Decodes the output of [`encode_held_chunk`].
+///
+/// # Errors
+/// [`DecodeError`] if the input is malformed.
+pub fn decode_held_chunk(bytes: &[u8]) -> Result<HeldChunk, DecodeError> {
+    codec::decode_versioned("the marker of a quarantined chunk", HELD_FORMAT, bytes)
 }
 
 /// Encodes a commit without a checksum. Nodes use [`EncodedCommit::new`] to select the format.

@@ -45,6 +45,7 @@ mod metrics;
 mod multi_node_homes;
 mod nodes;
 mod objects;
+mod pack_recovery;
 mod pauses;
 mod peer_rejections;
 mod permissions;

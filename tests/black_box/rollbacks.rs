@@ -12,7 +12,7 @@ use crate::lost_disks::NO_FEED_HISTORY;
 
 const WRITES: usize = 20;
 
-fn copy_directory(from: &Path, to: &Path) {
+pub(crate) fn copy_directory(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();

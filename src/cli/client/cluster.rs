@@ -15,6 +15,7 @@ use crate::api::v1::cluster::encryption::NodeEncryption;
 use crate::api::v1::cluster::keys::AccessKeys;
 use crate::api::v1::cluster::missing_objects::MissingObjectPage;
 use crate::api::v1::cluster::nodes::Nodes;
+use crate::api::v1::cluster::quarantine::Quarantine;
 use crate::api::v1::cluster::recovery::Recovery;
 use crate::api::v1::cluster::regions::Regions;
 use crate::api::v1::cluster::scrub::Scrub;
@@ -347,6 +348,20 @@ impl Client {
     pub(crate) async fn storage(&self) -> Result<WithRawJson<RegionStorage>, ClientError> {
         let path = RequestPath::new("/v1/cluster/storage");
         self.request_json(Method::GET, path, "get the storage status")
+            .await
+    }
+
+    /// Starts a scan of the region's disks and cold store.
+    pub(crate) async fn rebuild_catalog(&self) -> Result<WithRawJson<Quarantine>, ClientError> {
+        let path = RequestPath::new("/v1/cluster/storage/rebuild");
+        self.request_json(Method::POST, path, "rebuild the pack catalog")
+            .await
+    }
+
+    pub(crate) async fn purge_quarantine(&self, force: bool) -> Result<WithRawJson<Quarantine>, ClientError> {
+        let path = RequestPath::new("/v1/cluster/storage/purge");
+        let path = path.query_optional("force", force.then_some("true"));
+        self.request_json(Method::POST, path, "purge the quarantine")
             .await
     }
 

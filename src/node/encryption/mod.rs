@@ -17,16 +17,17 @@ use tokio::time::{Instant, timeout};
 
 pub use self::root_key::{KeyError, add_root_key};
 use self::root_key::{RootKey, WrappedKey, read_optional, write_durably};
-use crate::config::{ClusterConfig, EncryptionConfig};
+use crate::config::{ClusterConfig, DiskConfig, EncryptionConfig};
 use crate::coordinator::encryption::{EncryptionAdmin, EncryptionView};
 use crate::model::ids::RegionId;
 use crate::node::metrics_page::Page;
 use crate::node::options::NodeOptions;
 use crate::ports::error_chain;
-use crate::storage::{Cipher, FileChunks, FileShards, KeyBytes, is_encrypted, random_bytes};
+use crate::storage::{
+    Cipher, DATA_KEY_COPY, DATA_KEY_FILE, FileChunks, FileShards, KeyBytes, is_encrypted, random_bytes,
+};
 use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
 
-const FILE_NAME: &str = "data-key";
 /// Interval between checks of the root key. Each check sends two requests to Vault.
 const ROOT_KEY_INTERVAL: Duration = Duration::from_secs(60);
 /// Time limit for a check that an operator requests. Shorter than the timeout of the CLI.
@@ -44,6 +45,19 @@ struct DataKeyFile {
 }
 
 impl DataKeyFile {
+    /// Returns the data key that a former data directory has left on one of the node's disks.
+    async fn read_copy(data: &Path, disks: &[DiskConfig]) -> Result<Option<Self>, KeyError> {
+        let mut result = Ok(None);
+        for disk in disks {
+            match Self::read(&data.join(&disk.path).join(DATA_KEY_COPY)).await {
+                Ok(Some(copy)) => return Ok(Some(copy)),
+                Ok(None) => {}
+                Err(error) => result = Err(error),
+            }
+        }
+        result
+    }
+
     async fn read(path: &Path) -> Result<Option<Self>, KeyError> {
         let file = read_optional(path).await?.map(|text| serde_json::from_str(&text));
         file.transpose().map_err(|_| KeyError::InvalidDataKey)
@@ -88,7 +102,7 @@ pub async fn load_cipher(
     data: &Path,
     certificates: &Path,
 ) -> Result<Arc<Cipher>, KeyError> {
-    let file = DataKeyFile::read(&data.join(FILE_NAME)).await?;
+    let file = DataKeyFile::read(&data.join(DATA_KEY_FILE)).await?;
     let file = file.ok_or(KeyError::InvalidDataKey)?;
     let (key, _) = RootKeys::new(config, file.region, certificates)
         .unwrap(&file.wrapped)
@@ -119,6 +133,7 @@ impl Encryption {
     pub(super) async fn start(
         cluster: &ClusterConfig,
         options: &NodeOptions,
+        disks: &[DiskConfig],
         storage: &Supervisor,
     ) -> Result<Option<Arc<Self>>, KeyError> {
         let Some(config) = &cluster.encryption else {
@@ -127,7 +142,7 @@ impl Encryption {
         let (region, data) = (options.region, &options.data);
         let (root_keys, path) = (
             RootKeys::new(config, region, &options.certificates),
-            data.join(FILE_NAME),
+            data.join(DATA_KEY_FILE),
         );
         let (key, root_key) = match DataKeyFile::read(&path).await? {
             Some(file) => (
@@ -135,7 +150,10 @@ impl Encryption {
                 Some(file.wrapped.root_key),
             ),
             None if is_encrypted(data) => return Err(KeyError::InvalidDataKey),
-            None => (random_bytes(), None),
+            None => match DataKeyFile::read_copy(data, disks).await? {
+                Some(copy) => (root_keys.unwrap(&copy.wrapped).await?.0, None),
+                None => (random_bytes(), None),
+            },
         };
         let is_new = root_key.is_none();
         let encryption = Arc::new(Self {

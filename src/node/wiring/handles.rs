@@ -124,6 +124,8 @@ pub(crate) struct HandleParts {
     pub(crate) entropy: Arc<dyn Entropy>,
     pub(crate) chunks: Arc<dyn ChunkStore>,
     pub(crate) shards: Arc<dyn ShardStore>,
+    /// Running time for which unknown object data is kept.
+    pub(crate) quarantine: std::time::Duration,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) pauses: LinkPauses,
     pub(crate) is_replica_id_confirmed: bool,
@@ -163,6 +165,7 @@ impl Handles {
             parts.chunks,
             database.clone(),
             Arc::<ClusterClock>::clone(&clock),
+            parts.quarantine,
         ));
         let partitions = Arc::new(PartitionTable::new(identity.partitions));
         let peers = parts.peers;

@@ -35,6 +35,8 @@ pub(crate) fn build(
         raft,
         system: partitions[usize::from(SYSTEM_PARTITION.0)].clone().into(),
         outages: parking_lot::Mutex::default(),
+        levels: Arc::clone(&node.peers.levels),
+        unlisted_shards: tokio::sync::Mutex::default(),
     };
     Ok(Arc::new(PackReader::new(Arc::new(region), cold)))
 }

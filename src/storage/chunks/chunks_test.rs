@@ -166,6 +166,41 @@ async fn truncated_segment_keeps_all_complete_chunks() {
     }
 }
 
+#[tokio::test]
+async fn corrupt_records_do_not_hide_the_rest_of_an_unindexed_segment() {
+    let data = tempfile::tempdir().unwrap();
+    let store = MemoryStore::new();
+    let chunks = open(data.path(), &store);
+    let mut ids = Vec::new();
+    for number in 0..4 {
+        ids.push(chunks.put(sample_bytes(number, 100).into()).await.unwrap());
+    }
+    drop(chunks);
+    let file = segment_path(data.path(), SegmentNumber(1));
+    rocks_test_kit::flip(&file, locate(&store, &ids[0]).offset as usize);
+    rocks_test_kit::flip(
+        &file,
+        locate(&store, &ids[2]).offset as usize + RecordHeader::BYTES,
+    );
+    let chunks = open(data.path(), &MemoryStore::new());
+    assert_eq!(chunks.has(&ids).await.unwrap(), [false, true, false, true]);
+}
+
+#[tokio::test]
+async fn segment_without_a_deletion_record_is_adopted_when_it_returns() {
+    let data = tempfile::tempdir().unwrap();
+    let chunks = open(data.path(), &MemoryStore::new());
+    let id = chunks.put(sample_bytes(1, 20_000).into()).await.unwrap();
+    chunks.put(sample_bytes(2, 100).into()).await.unwrap();
+    drop(chunks);
+    let file = segment_path(data.path(), SegmentNumber(1));
+    let store = MemoryStore::new();
+    fs::rename(&file, data.path().join("unmounted")).unwrap();
+    drop(open(data.path(), &store));
+    fs::rename(data.path().join("unmounted"), &file).unwrap();
+    assert_eq!(open(data.path(), &store).has(&[id]).await.unwrap(), [true]);
+}
+
 /// Puts, removes and compacts chunks, stopping at the first error. Tracks the chunks that must
 /// survive in `expected`.
 async fn run_workload(

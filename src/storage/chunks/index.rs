@@ -25,6 +25,7 @@ use crate::wire::chunks::{
 };
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::chunks as keys;
+use crate::wire::keys::quarantine::deleted_segment;
 use crate::wire::keys::row::KeyRange;
 
 pub(super) struct Index {
@@ -189,11 +190,27 @@ impl Index {
         }
     }
 
-    /// Removes an empty segment from the index. Makes the removal and all earlier index updates
-    /// durable, because the caller deletes the segment file next.
-    pub(super) fn remove_segment(&self, number: SegmentNumber) -> Result<(), StoreError> {
+    /// Returns whether the segment file of this size has a deletion record.
+    pub(super) fn is_deleted(&self, number: SegmentNumber, bytes: u64) -> Result<bool, StoreError> {
+        Ok(self
+            .store
+            .get(Family::Chunks, &deleted_segment(number, bytes))?
+            .is_some())
+    }
+
+    /// Removes the deletion record of a segment whose file is gone.
+    pub(super) fn on_file_deleted(&self, number: SegmentNumber, bytes: u64) -> Result<(), StoreError> {
+        let mut set = WriteSet::new();
+        set.delete(Family::Chunks, &deleted_segment(number, bytes));
+        self.store.write(&[set], Durability::Deferred)
+    }
+
+    /// Replaces an empty segment, whose file has the size `bytes`, with a deletion record. Makes all
+    /// index updates durable, because the caller deletes the file next.
+    pub(super) fn remove_segment(&self, number: SegmentNumber, bytes: u64) -> Result<(), StoreError> {
         let mut set = WriteSet::new();
         set.delete(Family::Chunks, &keys::segment(number));
+        set.put(Family::Chunks, &deleted_segment(number, bytes), &[]);
         self.store.write(&[set], Durability::Synced)?;
         self.segments.lock().remove(&number);
         self.homes.lock().remove(&number);

@@ -1,9 +1,11 @@
 //! Finds the segment files on the disks. After a crash, replays the tail of a segment into the
-//! index and discards any torn write.
+//! index and discards any torn write. A segment that the index does not list is replayed in full,
+//! because it comes from an adopted disk, or the index was rolled back (decision 0096).
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,6 +16,9 @@ use crate::ports::store::{Durability, Store, StoreError};
 use crate::storage::cipher::Cipher;
 use crate::storage::disks::{Disk, Disks, store_error};
 use crate::wire::chunks::{RecordHeader, SegmentHeader, SegmentNumber};
+
+/// Upper bound on the size of a record, and thus on the distance between two record headers.
+const RECORD_BYTES_MAX: u64 = limits::CHUNK_BYTES_MAX as u64 + 1024;
 
 /// A chunk store whose index is up to date.
 pub(super) struct Opened {
@@ -60,7 +65,8 @@ pub(super) fn scan(index: &Index) -> Result<SegmentNumber, StoreError> {
     let size = |disk: &Disk, number| {
         fs::metadata(segment::path(&index.directory(disk), number)).map_or(0, |file| file.len())
     };
-    let mut files: BTreeMap<SegmentNumber, Arc<Disk>> = BTreeMap::new();
+    let known = index.segments();
+    let mut files: BTreeMap<SegmentNumber, Vec<Arc<Disk>>> = BTreeMap::new();
     for disk in index.disks.readable() {
         let directory = index.directory(&disk);
         let numbers = segment::numbers(&directory).unwrap_or_else(|error| {
@@ -68,39 +74,68 @@ pub(super) fn scan(index: &Index) -> Result<SegmentNumber, StoreError> {
             [].into()
         });
         for number in numbers {
-            let mut found = [files.remove(&number), Some(Arc::clone(&disk))];
-            if found[0].is_some() {
-                // A failed attempt to create the segment has left a file without records.
-                found.sort_by_key(|disk| disk.as_ref().map(|disk| size(disk, number)));
-            }
-            let [smaller, larger] = found;
-            if let Some(disk) = smaller.filter(|disk| size(disk, number) <= SegmentHeader::BYTES as u64) {
-                let _ = fs::remove_file(segment::path(&index.directory(&disk), number));
-            }
-            files.extend(larger.map(|disk| (number, disk)));
+            files.entry(number).or_default().push(Arc::clone(&disk));
         }
     }
-    let known = index.segments();
-    let last = known.keys().next_back().copied();
-    let newest = files.keys().next_back().copied().max(last).unwrap_or_default();
+    let mut newest = files
+        .keys()
+        .chain(known.keys())
+        .copied()
+        .max()
+        .unwrap_or_default();
     let mut homes = BTreeMap::new();
-    for (number, disk) in files {
-        let (path, used) = (segment::path(&index.directory(&disk), number), known.get(&number));
-        if used.is_none() && last.is_some_and(|last| number < last) {
-            // The segment was removed from the index, but its file could not be deleted then.
-            if let Err(error) = fs::remove_file(&path) {
-                disk.on_write_error(&error);
+    while let Some((number, mut disks)) = files.pop_first() {
+        let used = known.get(&number);
+        let home = index.disk_of(number);
+        disks.sort_by_cached_key(|disk| {
+            let is_home = home.as_ref().is_some_and(|home| Arc::ptr_eq(home, disk));
+            let bytes = size(disk, number);
+            (
+                is_home,
+                used.is_some_and(|used| used.end == bytes && used.chunks > 0),
+                bytes,
+            )
+        });
+        let Some(disk) = disks.pop() else { continue };
+        for other in disks {
+            let directory = index.directory(&other);
+            if size(&other, number) <= SegmentHeader::BYTES as u64 {
+                // A failed attempt to create the segment has left a file without records.
+                let _ = fs::remove_file(segment::path(&directory, number));
+            } else if let Err(error) = renumber(&directory, number, SegmentNumber(newest.0 + 1)) {
+                other.on_write_error(&error);
+            } else {
+                newest.0 += 1;
+                files.insert(newest, vec![other]);
+            }
+        }
+        let path = segment::path(&index.directory(&disk), number);
+        let bytes = size(&disk, number);
+        let is_empty = bytes <= SegmentHeader::BYTES as u64 && number < newest;
+        if used.is_none() && (is_empty || index.is_deleted(number, bytes)?) {
+            match fs::remove_file(&path) {
+                Ok(()) => index.on_file_deleted(number, bytes)?,
+                Err(error) => drop(disk.on_write_error(&error)),
             }
             continue;
         }
         // An older segment has unindexed records if its disk was missing after a power failure.
-        if index.disk_of(number).is_none() && used.is_none_or(|used| used.end < size(&disk, number)) {
+        if home.is_none() && used.is_none_or(|used| used.end < bytes) {
             replay_segment(index, &path, number)?;
         }
         homes.insert(number, disk);
     }
     index.set_disks(homes);
     Ok(newest)
+}
+
+/// Gives a segment an unused number, because another disk has a segment with the same number.
+fn renumber(directory: &Path, from: SegmentNumber, to: SegmentNumber) -> io::Result<()> {
+    let file = File::options().write(true).open(segment::path(directory, from))?;
+    file.write_all_at(&SegmentHeader(to).encode(), 0)?;
+    file.sync_all()?;
+    fs::rename(segment::path(directory, from), segment::path(directory, to))?;
+    File::open(directory)?.sync_all()
 }
 
 /// Adds a segment's unindexed records to the index.
@@ -112,41 +147,70 @@ fn replay_segment(index: &Index, path: &Path, number: SegmentNumber) -> Result<(
         tracing::warn!(file = %path.display(), "a chunk segment file has no valid header; it will not be appended to");
         return Ok(());
     }
-    let known = index.segments().get(&number).copied().unwrap_or_default();
-    let (mut end, cipher) = (
-        known.end.max(SegmentHeader::BYTES as u64),
-        index.cipher_of(number),
-    );
+    let known = index.segments().get(&number).copied();
+    let size = file.metadata().map_err(failed)?.len();
+    let mut end = known.unwrap_or_default().end.max(SegmentHeader::BYTES as u64);
+    let mut cipher = index.cipher_of(number);
+    if known.is_none() && size > end {
+        if segment::read_header(&file, end, None).map_err(failed)?.is_some() {
+            cipher = None;
+        } else if next_record(&file, end, size, cipher).map_err(failed)?.is_none() {
+            tracing::error!(file = %path.display(), "keeping an unknown chunk segment that is corrupt, or encrypted with another key");
+            return Ok(());
+        }
+        tracing::warn!(file = %path.display(), "adopting a chunk segment that was missing from the index");
+    }
     loop {
-        let (start, mut changes) = (end, index.batch());
+        let start = end;
+        let mut changes = index.batch();
         changes.segment(number).end = end;
+        changes.segment(number).is_encrypted = cipher.is_some();
         for _ in 0..limits::CHUNK_BATCH_MAX {
-            let Some(record) = read_valid_record(&file, end, cipher).map_err(failed)? else {
+            let Some((offset, record)) = next_record(&file, end, size, cipher).map_err(failed)? else {
                 break;
             };
-            changes.add(number, end, &record)?;
-            end += record.record_bytes(cipher.is_some());
+            changes.add(number, offset, &record)?;
+            end = offset + record.record_bytes(cipher.is_some());
         }
         changes.write(Durability::Deferred)?;
         if end == start {
             break;
         }
     }
-    let bytes = file.metadata().map_err(failed)?.len().saturating_sub(end);
-    if bytes > 0 {
+    if size > end {
         tracing::warn!(
-            file = %path.display(), bytes,
+            file = %path.display(), bytes = size - end,
             "truncating chunks that were partially written before a crash; they were never acknowledged"
         );
     }
     Ok(())
 }
 
-/// Returns the header of the record at `offset` if the record is complete and valid.
-fn read_valid_record(file: &File, offset: u64, cipher: Option<&Cipher>) -> io::Result<Option<RecordHeader>> {
-    let Some(header) = segment::read_header(file, offset, cipher)? else {
-        return Ok(None);
-    };
-    let is_valid = header.size.is_none() || segment::read_bytes(file, offset, &header, cipher)?.is_some();
-    Ok(is_valid.then_some(header))
+/// Returns the first intact record at or after `offset` in a file of `size` bytes. Skips a corrupt
+/// record, because the records that follow it may have been acknowledged.
+fn next_record(
+    file: &File,
+    mut offset: u64,
+    size: u64,
+    cipher: Option<&Cipher>,
+) -> io::Result<Option<(u64, RecordHeader)>> {
+    let mut search_end = offset + RECORD_BYTES_MAX;
+    while offset < size.min(search_end) {
+        // The search passes through chunk data, in which a client can imitate a header.
+        let is_plausible = |header: &RecordHeader| {
+            header
+                .size
+                .is_none_or(|size| size.len.max(size.stored_len) as usize <= limits::CHUNK_BYTES_MAX)
+        };
+        let Some(header) = segment::read_header(file, offset, cipher)?.filter(is_plausible) else {
+            offset += 1;
+            continue;
+        };
+        if header.size.is_none() || segment::read_bytes(file, offset, &header, cipher)?.is_some() {
+            return Ok(Some((offset, header)));
+        }
+        offset += header.record_bytes(cipher.is_some());
+        search_end = offset + RECORD_BYTES_MAX;
+    }
+    Ok(None)
 }

@@ -311,13 +311,14 @@ impl Writer {
             return Ok(0);
         }
         let path = self.reader.index.path(number);
-        self.reader.index.remove_segment(number)?;
+        let metadata = path.as_ref().and_then(|path| fs::metadata(path).ok());
+        let bytes = metadata.map_or(used.unwrap_or_default().end, |metadata| metadata.len());
+        self.reader.index.remove_segment(number, bytes)?;
         self.reader.on_segment_removed(number);
         let Some(path) = path else { return Ok(0) };
-        let bytes = fs::metadata(&path).map_or(0, |metadata| metadata.len());
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(store_error(&path, &error)),
-            _ => Ok(bytes),
+            _ => self.reader.index.on_file_deleted(number, bytes).map(|()| bytes),
         }
     }
 }

@@ -59,7 +59,7 @@ fn unusable_disks_are_rejected() {
     symlink(data.path().join("a"), data.path().join("alias")).unwrap();
     for (path, expected) in [
         (data.path().join("alias"), "list each directory once"),
-        (other.path().join("a"), "belongs to another node"),
+        (other.path().join("a"), "belongs to a different data directory"),
         (other.path().join("absent"), "does not exist"),
         (data.path().to_owned(), "is the data directory"),
     ] {
@@ -103,4 +103,54 @@ async fn replicas_follow_added_drained_and_lost_disks() {
     put().await;
     assert_eq!(chunks.get(id).await.unwrap().unwrap(), bytes);
     assert!(!data.path().join("b").exists());
+}
+
+#[test]
+fn empty_data_directory_adopts_only_the_readable_disks_of_its_node() {
+    let disk = TempDir::new().unwrap();
+    let start = |node: &str, data_key: &str, has_peers| {
+        let data = TempDir::new().unwrap();
+        fs::write(data.path().join(DATA_KEY_FILE), "{}").unwrap();
+        let owner = DiskOwner {
+            node: node.to_owned(),
+            data_key: Some(data_key.to_owned()),
+            has_peers,
+        };
+        let disks = Disks::new(data.path(), 0).owned_by(owner);
+        disks
+            .configure(&configured(&[disk.path().to_str().unwrap()]))
+            .map_err(|error| error.to_string())
+    };
+    start("n1", "key", true).unwrap();
+    fs::create_dir_all(disk.path().join("shards/00/shard")).unwrap();
+    assert!(start("n2", "key", true).unwrap_err().contains("truncate -s 0"));
+    assert!(start("n1", "key", false).unwrap_err().contains("truncate -s 0"));
+    assert!(
+        start("n1", "other", true)
+            .unwrap_err()
+            .contains("another data key")
+    );
+    start("n1", "key", true).unwrap();
+    fs::write(disk.path().join("atoll-disk"), "").unwrap();
+    start("n2", "key", true).unwrap();
+}
+
+#[tokio::test]
+async fn segments_with_the_same_number_on_two_disks_are_both_adopted() {
+    let data = TempDir::new().unwrap();
+    let open = |names| {
+        let store = Arc::new(MemoryStore::new());
+        FileChunks::open(
+            disks_in(&data, names),
+            store,
+            None,
+            Arc::new(SystemClock::default()),
+        )
+        .unwrap()
+    };
+    let first = open(&["a"]).put(Bytes::from("first").into()).await.unwrap();
+    let second = open(&["b"]).put(Bytes::from("second").into()).await.unwrap();
+    let chunks = open(&["a", "b"]);
+    assert_eq!(chunks.get(first).await.unwrap().unwrap(), "first");
+    assert_eq!(chunks.get(second).await.unwrap().unwrap(), "second");
 }

@@ -2,6 +2,9 @@
 //!
 //! Each disk has a file `atoll-disk`. The data directory has a registry, `disks.json`, that lists
 //! the disks that have been initialized.
+//!
+//! A disk also names its node in `atoll-owner`, and has a copy of the node's wrapped data key. A
+//! node that has lost its data directory can thus adopt and read its disks (decision 0096).
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,6 +21,40 @@ use crate::storage::cipher::random_bytes;
 
 const MARKER_FILE: &str = "atoll-disk";
 const REGISTRY_FILE: &str = "disks.json";
+const OWNER_FILE: &str = "atoll-owner";
+/// The file in the data directory that holds the wrapped data key.
+pub const DATA_KEY_FILE: &str = "data-key";
+/// The copy of [`DATA_KEY_FILE`] on each disk.
+pub const DATA_KEY_COPY: &str = "atoll-data-key";
+
+/// The node that uses a set of disks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskOwner {
+    /// The names of the cluster, the region and the node.
+    pub node: String,
+    /// The fingerprint of the data key, if the node encrypts its data.
+    pub data_key: Option<String>,
+    /// Whether the cluster has other nodes, from which an empty data directory gets its rows back.
+    pub has_peers: bool,
+}
+
+/// Returns a line of a disk's owner file: the node is in line 0, and the data key in line 1.
+fn owner_line(disk: &Path, line: usize) -> Option<String> {
+    let text = fs::read_to_string(disk.join(OWNER_FILE)).ok()?;
+    text.lines()
+        .nth(line)
+        .filter(|line| !line.is_empty())
+        .map(str::to_owned)
+}
+
+/// Returns the advice for a disk that is not adopted automatically.
+fn adoption_advice(disk: &Path) -> String {
+    format!(
+        "check the path and --data. If that data directory is lost, run `truncate -s 0 {}` to adopt \
+         the disk with its data. Do not empty the disk, because it may have the only copy of objects",
+        disk.join(MARKER_FILE).display()
+    )
+}
 
 /// Error for a list of disks that a node cannot use.
 #[derive(Debug, thiserror::Error)]
@@ -45,6 +82,10 @@ pub(super) struct Marker {
     owner: String,
     /// The mount point of the disk's volume, if no other data of the node is on that volume.
     volume: Option<PathBuf>,
+    /// `None` if the node is not running.
+    node: Option<DiskOwner>,
+    /// The wrapped data key in the data directory.
+    key_file: PathBuf,
 }
 
 impl Marker {
@@ -53,17 +94,19 @@ impl Marker {
         let file = disk.join(MARKER_FILE);
         match fs::read_to_string(&file) {
             Ok(owner) if owner.trim() == self.owner => Ok(()),
-            Ok(owner) if !owner.trim().is_empty() => Err(
-                "it belongs to another node, or to a former data directory of this node: check the \
-                 path and --data, or delete its contents to reuse it"
-                    .to_owned(),
-            ),
+            Ok(owner) if !owner.trim().is_empty() => {
+                let node = owner_line(disk, 0).unwrap_or_else(|| "another node, or of this node".to_owned());
+                Err(format!(
+                    "it belongs to a different data directory of {node}: {}",
+                    adoption_advice(disk)
+                ))
+            }
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 Err(format!("cannot read {}: {error}", file.display()))
             }
             _ => Err(format!(
                 "its marker file is missing: mount the volume, or run `touch {}` to use the \
-                 directory as an empty replacement",
+                 directory as a replacement",
                 file.display()
             )),
         }
@@ -86,7 +129,53 @@ impl Marker {
         self.write(disk)
     }
 
+    /// Adopts a disk that another data directory of this node has used.
+    fn adopt_former(&self, disk: &Path) -> Result<(), String> {
+        let Err(reason) = self.verify(disk) else {
+            return Ok(());
+        };
+        let is_former = |owner: &DiskOwner| owner_line(disk, 0).as_ref() == Some(&owner.node);
+        if !self.node.as_ref().is_some_and(is_former) {
+            return Err(reason);
+        }
+        self.write(disk)?;
+        tracing::warn!(disk = %disk.display(), "adopted a disk that another data directory of this node has used");
+        Ok(())
+    }
+
+    /// Updates the files that identify the disk's node and its data key.
+    pub(super) fn label(&self, disk: &Path) -> io::Result<()> {
+        let Some(owner) = &self.node else { return Ok(()) };
+        let update = |name, bytes: &[u8]| match fs::read(disk.join(name)) {
+            Ok(stored) if stored == bytes => Ok(()),
+            _ => write_atomically(disk, name, bytes),
+        };
+        if owner.data_key.is_some() {
+            let wrapped = fs::read(&self.key_file)?;
+            // A truncated file must not replace an intact copy.
+            serde_json::from_slice::<serde_json::Value>(&wrapped)?;
+            update(DATA_KEY_COPY, &wrapped)?;
+        }
+        let data_key = owner.data_key.as_deref().unwrap_or_default();
+        update(OWNER_FILE, format!("{}\n{data_key}\n", owner.node).as_bytes())
+    }
+
+    /// Rejects a disk whose data this node cannot decrypt.
+    pub(super) fn check_key(&self, disk: &Path) -> Result<(), String> {
+        let stored = owner_line(disk, 1);
+        let differs = |owner: &DiskOwner| stored.is_some() && stored != owner.data_key;
+        if self.node.as_ref().is_some_and(differs) && has_object_data(disk) {
+            return Err(
+                "its data is encrypted with another data key: to adopt the disk, list it when a \
+                        node with the same [encryption] settings first starts"
+                    .to_owned(),
+            );
+        }
+        Ok(())
+    }
+
     fn write(&self, disk: &Path) -> Result<(), String> {
+        self.check_key(disk)?;
         let written = write_atomically(disk, MARKER_FILE, format!("{}\n", self.owner).as_bytes());
         written.map_err(|error| format!("cannot write its marker file: {error}"))
     }
@@ -126,6 +215,8 @@ pub(crate) struct Registry {
     /// The data directory, against which relative paths are resolved.
     #[serde(skip)]
     data: PathBuf,
+    #[serde(skip)]
+    node: Option<DiskOwner>,
 }
 
 impl Registry {
@@ -149,7 +240,13 @@ impl Registry {
 
     fn marker(&self, disk: &Path) -> (PathBuf, Marker) {
         let (owner, volume) = (self.id.clone(), self.disks.get(disk).cloned().flatten());
-        (self.data.join(disk), Marker { owner, volume })
+        let marker = Marker {
+            owner,
+            volume,
+            node: self.node.clone(),
+            key_file: self.data.join(DATA_KEY_FILE),
+        };
+        (self.data.join(disk), marker)
     }
 
     pub(super) fn markers(&self) -> Vec<(PathBuf, Marker)> {
@@ -157,7 +254,12 @@ impl Registry {
     }
 
     /// Initializes the new disks in `configured`, and returns the markers of all of them in order.
-    pub(super) fn update(mut self, configured: &[DiskConfig]) -> Result<Vec<(PathBuf, Marker)>, DiskError> {
+    pub(super) fn update(
+        mut self,
+        configured: &[DiskConfig],
+        node: Option<DiskOwner>,
+    ) -> Result<Vec<(PathBuf, Marker)>, DiskError> {
+        self.node = node;
         let is_new = |path: &&PathBuf| !self.disks.contains_key(*path);
         let new: Vec<_> = configured.iter().map(|disk| &disk.path).filter(is_new).collect();
         for path in new.iter().filter(|path| path.is_relative()) {
@@ -180,6 +282,11 @@ impl Registry {
         }
         self.disks
             .retain(|path, _| configured.iter().any(|disk| disk.path == *path));
+        for (path, marker) in self.markers() {
+            // The node may have run with another data directory in the meantime. The disk's check
+            // reports a failure.
+            let _ = marker.adopt_former(&path);
+        }
         if self != stored {
             self.store()?;
         }
@@ -220,12 +327,18 @@ impl Registry {
         if !path.is_dir() {
             return Err("the directory does not exist: mount the volume, or create the directory".to_owned());
         }
-        if fs::metadata(path.join(MARKER_FILE)).is_ok_and(|file| file.len() > 0) {
-            marker.verify(&path)?;
-        } else if has_object_data(&path) {
-            return Err("it has object data but no marker file: use an empty directory".to_owned());
-        } else {
-            marker.write(&path)?;
+        // Without peers, an empty data directory is probably a mistake, such as an unmounted volume.
+        let has_peers = self.node.as_ref().is_some_and(|node| node.has_peers);
+        match fs::metadata(path.join(MARKER_FILE)).map(|file| file.len()) {
+            Ok(1..) if has_peers => marker.adopt_former(&path)?,
+            Ok(1..) => marker.verify(&path)?,
+            Err(_) if has_object_data(&path) => {
+                return Err(format!(
+                    "it has object data of an unknown data directory: {}",
+                    adoption_advice(&path)
+                ));
+            }
+            _ => marker.write(&path)?,
         }
         let is_dedicated =
             |volume: &PathBuf| volume.parent().is_some() && Some(volume) != mount_point(&self.data).as_ref();

@@ -19,7 +19,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-pub use self::marker::DiskError;
+pub use self::marker::{DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner};
 use self::marker::{Marker, Registry};
 use crate::config::DiskConfig;
 use crate::model::limits;
@@ -178,7 +178,16 @@ impl Disk {
         };
         *checks += 1;
         if let Some(marker) = &self.marker {
-            self.set_failure(marker.verify_or_adopt(&self.path).err());
+            let verified = marker
+                .verify_or_adopt(&self.path)
+                .and_then(|()| marker.check_key(&self.path));
+            self.set_failure(verified.err());
+            if self.is_readable()
+                && let Err(error) = marker.label(&self.path)
+            {
+                // The test write reports a failing disk, and the next check tries again.
+                tracing::debug!(disk = %self.path.display(), %error, "failed to label the disk");
+            }
             let has_failed = self.is_read_only();
             if self.is_readable() && (has_failed || checks.is_multiple_of(CHECKS_PER_WRITE)) {
                 match Marker::test_write(&self.path) {
@@ -258,6 +267,7 @@ pub struct Disks {
     disks: Arc<RwLock<Vec<Arc<Disk>>>>,
     /// The engine's directory, relative to each disk.
     engine: PathBuf,
+    owner: Option<DiskOwner>,
 }
 
 impl Disks {
@@ -269,6 +279,16 @@ impl Disks {
         Self {
             disks: Arc::new(RwLock::new(vec![disk])),
             engine: PathBuf::new(),
+            owner: None,
+        }
+    }
+
+    /// Labels the disks that are configured afterward, and permits the adoption of former disks.
+    #[must_use]
+    pub fn owned_by(self, owner: DiskOwner) -> Self {
+        Self {
+            owner: Some(owner),
+            ..self
         }
     }
 
@@ -293,6 +313,7 @@ impl Disks {
         Self {
             disks: Arc::clone(&self.disks),
             engine: Path::new(PLACEMENTS_DIRECTORY).join(copy.to_string()),
+            owner: self.owner.clone(),
         }
     }
 
@@ -306,7 +327,7 @@ impl Disks {
         let previous = self.all();
         let data = &previous[0];
         check_removals(&data.path, configured)?;
-        let markers = Registry::load(&data.path)?.update(configured)?;
+        let markers = Registry::load(&data.path)?.update(configured, self.owner.clone())?;
         let mut disks = vec![Arc::clone(data)];
         for (config, (path, marker)) in configured.iter().zip(markers) {
             let known = previous[1..].iter().find(|disk| disk.path == path);

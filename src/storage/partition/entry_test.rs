@@ -315,7 +315,7 @@ fn log_truncations_delete_disjoint_ranges() {
 }
 
 #[test]
-fn removing_chunk_reference_clears_unused_marker() {
+fn removing_chunk_reference_records_its_release() {
     let mut node = Node::new("us");
     let store = Arc::clone(&node.store);
     let id = ChunkId::in_default_scope(b"a");
@@ -342,7 +342,13 @@ fn removing_chunk_reference_clears_unused_marker() {
     set.put(Family::References, &unused_marker.encode(), b"long ago");
     store.write(&[set], Durability::Synced).unwrap();
     write(Operation::RemoveObjectVersion { id: null_version() });
-    assert_eq!(store.get(Family::References, &unused_marker.encode()), Ok(None));
+    assert!(
+        store
+            .get(Family::References, &unused_marker.encode())
+            .unwrap()
+            .unwrap()
+            .is_empty()
+    );
 }
 
 #[test]

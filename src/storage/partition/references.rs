@@ -47,6 +47,21 @@ pub(super) fn update_references(
     new
 }
 
+/// Records that a committed change has released the chunks that only `before` references. Must
+/// follow [`update_references`]. Chunks without such a record are quarantined (decision 0096).
+pub(super) fn record_releases(set: &mut WriteSet, before: Option<&Row>, after: Option<&Row>) {
+    let Some(before) = before.map(chunks_of) else {
+        return;
+    };
+    for chunk in before.difference(&after.map(chunks_of).unwrap_or_default()) {
+        set.put(
+            Family::References,
+            &reference_key(*chunk, Referrer::Unreferenced),
+            &[],
+        );
+    }
+}
+
 /// Returns the chunks of the versions whose storage class or restore an entry changes.
 pub(super) fn chunks_with_changed_class(
     rows: &StoredRows<'_>,

@@ -13,11 +13,11 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::model::chunk::ChunkId;
-use crate::model::pack::{ShardId, ShardState};
+use crate::model::chunk::{Chunk, ChunkId};
+use crate::model::pack::{Extent, PackDescription, ShardId, ShardState};
 use crate::model::storage_class::Tier;
 use crate::model::storage_report::{DiskReport, DiskState};
-use crate::ports::cold::{ColdError, ColdStore};
+use crate::ports::cold::{ColdError, ColdStore, parse_records};
 use crate::ports::shards::{ShardError, ShardStore};
 use crate::ports::store::StoreError;
 
@@ -26,6 +26,7 @@ use crate::ports::store::StoreError;
 #[derive(Default)]
 pub struct MemoryShards {
     shards: Mutex<BTreeMap<ShardId, (Option<Bytes>, ShardState)>>,
+    descriptions: Mutex<BTreeMap<ShardId, PackDescription>>,
     is_full: AtomicBool,
     /// Reads and probes block while a test holds the write lock.
     pub stall: tokio::sync::RwLock<()>,
@@ -60,6 +61,18 @@ impl MemoryShards {
     /// Simulates the replacement of the disk.
     pub fn clear(&self) {
         self.shards.lock().clear();
+        self.clear_descriptions();
+    }
+
+    /// Converts all shards to the format of feature level 2.
+    pub fn clear_descriptions(&self) {
+        self.descriptions.lock().clear();
+    }
+
+    /// Replaces all shards with those of `source`.
+    pub fn copy_from(&self, source: &Self) {
+        self.shards.lock().clone_from(&source.shards.lock());
+        self.descriptions.lock().clone_from(&source.descriptions.lock());
     }
 
     /// Injects corruption into a shard, if it exists.
@@ -77,7 +90,13 @@ impl MemoryShards {
 
 #[async_trait]
 impl ShardStore for MemoryShards {
-    async fn put(&self, id: ShardId, _: Tier, bytes: Bytes) -> Result<(), ShardError> {
+    async fn put(
+        &self,
+        id: ShardId,
+        _: Tier,
+        bytes: Bytes,
+        description: Option<PackDescription>,
+    ) -> Result<(), ShardError> {
         tokio::time::sleep(self.latency).await;
         if self.is_full.load(Ordering::Relaxed) {
             return Err(ShardError::Store(StoreError::DiskFull {
@@ -87,7 +106,30 @@ impl ShardStore for MemoryShards {
             }));
         }
         self.shards.lock().insert(id, (Some(bytes), ShardState::Present));
+        self.descriptions
+            .lock()
+            .extend(description.map(|description| (id, description)));
         Ok(())
+    }
+
+    async fn describe(&self, id: ShardId, description: PackDescription) -> Result<(), ShardError> {
+        self.stored_bytes(id).await?;
+        self.descriptions.lock().insert(id, description);
+        Ok(())
+    }
+
+    async fn description(&self, id: ShardId) -> Result<Option<PackDescription>, ShardError> {
+        Ok(self.descriptions.lock().get(&id).cloned())
+    }
+
+    async fn is_described(&self, id: ShardId) -> Result<bool, ShardError> {
+        Ok(self.descriptions.lock().contains_key(&id))
+    }
+
+    async fn stored_bytes(&self, id: ShardId) -> Result<u64, ShardError> {
+        let shards = self.shards.lock();
+        let (bytes, _) = shards.get(&id).ok_or(ShardError::Missing(id))?;
+        Ok(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
     }
 
     async fn read(&self, id: ShardId, range: Range<u32>) -> Result<Bytes, ShardError> {
@@ -112,6 +154,7 @@ impl ShardStore for MemoryShards {
 
     async fn remove(&self, id: ShardId) -> Result<(), ShardError> {
         self.shards.lock().remove(&id);
+        self.descriptions.lock().remove(&id);
         Ok(())
     }
 
@@ -124,7 +167,7 @@ impl ShardStore for MemoryShards {
             .collect())
     }
 
-    async fn relocate(&self, _: ShardId, _: Tier, _: u32) -> Result<(), ShardError> {
+    async fn relocate(&self, _: ShardId, _: Tier, _: Option<u32>) -> Result<(), ShardError> {
         Ok(())
     }
 
@@ -174,7 +217,9 @@ impl MemoryCold {
 impl ColdStore for MemoryCold {
     async fn put(&self, path: &str, chunks: Vec<(ChunkId, Bytes)>) -> Result<Vec<Range<u32>>, ColdError> {
         let (mut object, mut ranges) = (Vec::new(), Vec::new());
-        for (_, bytes) in chunks {
+        for (id, bytes) in chunks {
+            let bytes = [&id.to_bytes()[..], &bytes].concat();
+            object.extend((bytes.len() as u32).to_be_bytes());
             ranges.push(object.len() as u32..(object.len() + bytes.len()) as u32);
             object.extend_from_slice(&bytes);
         }
@@ -185,9 +230,15 @@ impl ColdStore for MemoryCold {
     async fn read(&self, path: &str, range: Range<u32>) -> Result<Bytes, ColdError> {
         let object = self.connect()?.get(path).cloned();
         let object = object.ok_or_else(|| ColdError::Missing(path.to_owned()))?;
-        let bytes = object.get(range.start as usize..range.end as usize);
+        let bytes = object.get(range.start as usize + ChunkId::BYTES..range.end as usize);
         let bytes = bytes.ok_or_else(|| ColdError::Corrupt(path.to_owned()))?;
         Ok(object.slice_ref(bytes))
+    }
+
+    async fn read_all(&self, path: &str) -> Result<Vec<(Chunk, Extent)>, ColdError> {
+        let object = self.connect()?.get(path).cloned();
+        let object = object.ok_or_else(|| ColdError::Missing(path.to_owned()))?;
+        parse_records(&object, |_, record| Ok(object.slice_ref(record)))
     }
 
     async fn exists(&self, path: &str) -> Result<bool, ColdError> {

@@ -3,11 +3,13 @@
 //! A file is a sequence of blocks, so that a range can be verified without reading the whole shard.
 //! Each block is followed by a CRC-64, or is encrypted. Both cover the shard's ID and the block's
 //! number. There is no index: a lookup tries the disks in the order in which a write would.
+//! A trailer describes the pack, so that the catalog can be rebuilt from the files.
 
 #[cfg(any(test, feature = "testing"))]
 mod memory;
 #[cfg(test)]
 mod shards_test;
+mod trailer;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -30,7 +32,7 @@ use tokio::time::timeout;
 pub use self::memory::{MemoryCold, MemoryShards};
 use crate::model::ids::NodeId;
 use crate::model::limits;
-use crate::model::pack::{ShardId, ShardState};
+use crate::model::pack::{PackDescription, ShardId, ShardState};
 use crate::model::storage_class::Tier;
 use crate::model::storage_report::DiskReport;
 use crate::ports::shards::{ShardError, ShardStore};
@@ -118,16 +120,24 @@ impl Files {
     }
 
     /// Writes a shard, and then deletes any other copy. The caller must hold the shard's lock.
-    fn write(&self, id: ShardId, tier: Tier, bytes: &[u8]) -> Result<(), StoreError> {
+    fn write(
+        &self,
+        id: ShardId,
+        tier: Tier,
+        bytes: &[u8],
+        description: Option<&PackDescription>,
+    ) -> Result<(), StoreError> {
         let mut stored = Vec::with_capacity(bytes.len() + bytes.len() / 512);
         for (number, block) in bytes.chunks(BLOCK_BYTES).enumerate() {
-            let context = block_context(id, number);
-            if let Some(cipher) = &self.cipher {
-                cipher.seal(&context, block, &mut stored);
-            } else {
-                stored.extend_from_slice(block);
-                stored.extend_from_slice(&crc64(&[&context, block]).to_le_bytes());
-            }
+            seal_block(
+                &block_context(id, number),
+                block,
+                self.cipher.as_deref(),
+                &mut stored,
+            );
+        }
+        if let Some(description) = description {
+            trailer::append(id, description, self.cipher.as_deref(), &mut stored);
         }
         let location = Location {
             disk: self.disks.select(tier, stored.len() as u64, id.pack.0)?,
@@ -178,7 +188,26 @@ impl Files {
         })
     }
 
-    fn relocate(&self, id: ShardId, tier: Tier, len: u32) -> Result<(), ShardError> {
+    fn description(&self, id: ShardId) -> Option<PackDescription> {
+        let (location, file) = self.open(id)?;
+        trailer::read(&file, id, self.cipher_of(&location))
+    }
+
+    /// Derives the size of a shard from the size of its file.
+    fn data_bytes(&self, id: ShardId) -> Option<u32> {
+        let (location, file) = self.open(id)?;
+        let overhead = self
+            .cipher_of(&location)
+            .map_or(CHECKSUM_BYTES, |_| SEALED_OVERHEAD_BYTES);
+        let stored = trailer::locate(&file, id).ok()?.start as usize;
+        let blocks = stored.div_ceil(BLOCK_BYTES + overhead);
+        u32::try_from(stored.checked_sub(blocks * overhead)?).ok()
+    }
+
+    fn relocate(&self, id: ShardId, tier: Tier, len: Option<u32>) -> Result<(), ShardError> {
+        let len = len
+            .or_else(|| self.data_bytes(id))
+            .ok_or(ShardError::Missing(id))?;
         let is_better = |disk: Arc<Disk>| disk.class() == tier;
         let is_misplaced = |location: &Location| {
             location.disk.is_draining()
@@ -200,7 +229,12 @@ impl Files {
             copies.retain(|copy| !copy.disk.is_read_only());
         }
         if copies.len() > 1 || copies.iter().any(is_misplaced) {
-            self.write(id, tier, &self.read(id, &(0..len))?)?;
+            self.write(
+                id,
+                tier,
+                &self.read(id, &(0..len))?,
+                self.description(id).as_ref(),
+            )?;
         }
         Ok(())
     }
@@ -227,6 +261,27 @@ impl Files {
 fn block_context(id: ShardId, number: usize) -> Vec<u8> {
     let number = number as u64;
     [&id.pack.0.to_le_bytes()[..], &[id.index], &number.to_le_bytes()].concat()
+}
+
+/// Appends a block to `stored`, either encrypted or followed by its checksum.
+fn seal_block(context: &[u8], block: &[u8], cipher: Option<&Cipher>, stored: &mut Vec<u8>) {
+    if let Some(cipher) = cipher {
+        cipher.seal(context, block, stored);
+    } else {
+        stored.extend_from_slice(block);
+        stored.extend_from_slice(&crc64(&[context, block]).to_le_bytes());
+    }
+}
+
+/// Appends the data of a stored block to `plain`. Returns `None` if verification fails.
+fn open_block(context: &[u8], stored: &[u8], cipher: Option<&Cipher>, plain: &mut Vec<u8>) -> Option<()> {
+    if let Some(cipher) = cipher {
+        return cipher
+            .open(context, stored.to_vec())
+            .map(|data| plain.extend(data));
+    }
+    let (data, checksum) = stored.split_last_chunk::<CHECKSUM_BYTES>()?;
+    (crc64(&[context, data]).to_le_bytes() == *checksum).then(|| plain.extend_from_slice(data))
 }
 
 /// Creates a file atomically and durably.
@@ -256,22 +311,11 @@ fn read_blocks(file: &File, id: ShardId, range: &Range<u32>, cipher: Option<&Cip
         (range.end as usize).div_ceil(BLOCK_BYTES),
     );
     let (from, to) = ((first * stored_bytes) as u64, (end * stored_bytes) as u64);
-    let mut stored = vec![0; to.min(file.metadata()?.len()).saturating_sub(from) as usize];
+    let mut stored = vec![0; to.min(trailer::locate(file, id)?.start).saturating_sub(from) as usize];
     file.read_exact_at(&mut stored, from)?;
     let mut plain = Vec::with_capacity(stored.len());
     for (number, block) in (first..).zip(stored.chunks(stored_bytes)) {
-        let context = block_context(id, number);
-        let is_intact =
-            |(data, sum): &(&[u8], &[u8; CHECKSUM_BYTES])| crc64(&[&context, data]).to_le_bytes() == **sum;
-        let appended = match cipher {
-            Some(cipher) => cipher
-                .open(&context, block.to_vec())
-                .map(|data| plain.extend(data)),
-            None => block
-                .split_last_chunk()
-                .filter(is_intact)
-                .map(|(data, _)| plain.extend_from_slice(data)),
-        };
+        let appended = open_block(&block_context(id, number), block, cipher, &mut plain);
         appended.ok_or_else(|| invalid(format!("block {number} fails verification")))?;
     }
     let skipped = range.start as usize - first * BLOCK_BYTES;
@@ -366,10 +410,45 @@ impl FileShards {
 
 #[async_trait]
 impl ShardStore for FileShards {
-    async fn put(&self, id: ShardId, tier: Tier, bytes: Bytes) -> Result<(), ShardError> {
+    async fn put(
+        &self,
+        id: ShardId,
+        tier: Tier,
+        bytes: Bytes,
+        description: Option<PackDescription>,
+    ) -> Result<(), ShardError> {
         self.run(move |files| {
             let _guard = files.lock(id);
-            Ok(files.write(id, tier, &bytes)?)
+            Ok(files.write(id, tier, &bytes, description.as_ref())?)
+        })
+        .await
+    }
+
+    async fn describe(&self, id: ShardId, description: PackDescription) -> Result<(), ShardError> {
+        self.run(move |files| {
+            let _guard = files.lock(id);
+            let bytes = files.read(id, &(0..description.stripe.shard_bytes))?;
+            Ok(files.write(id, description.tier, &bytes, Some(&description))?)
+        })
+        .await
+    }
+
+    async fn description(&self, id: ShardId) -> Result<Option<PackDescription>, ShardError> {
+        self.run(move |files| Ok(files.description(id))).await
+    }
+
+    async fn is_described(&self, id: ShardId) -> Result<bool, ShardError> {
+        self.run(move |files| {
+            let (_, file) = files.open(id).ok_or(ShardError::Missing(id))?;
+            Ok(trailer::locate(&file, id).is_ok_and(|range| !range.is_empty()))
+        })
+        .await
+    }
+
+    async fn stored_bytes(&self, id: ShardId) -> Result<u64, ShardError> {
+        self.run(move |files| {
+            let (_, file) = files.open(id).ok_or(ShardError::Missing(id))?;
+            Ok(file.metadata().map_or(0, |metadata| metadata.len()))
         })
         .await
     }
@@ -402,7 +481,7 @@ impl ShardStore for FileShards {
         self.run(move |files| Ok(files.list(bucket))).await
     }
 
-    async fn relocate(&self, id: ShardId, tier: Tier, len: u32) -> Result<(), ShardError> {
+    async fn relocate(&self, id: ShardId, tier: Tier, len: Option<u32>) -> Result<(), ShardError> {
         self.run(move |files| files.relocate(id, tier, len)).await
     }
 

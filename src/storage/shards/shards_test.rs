@@ -3,7 +3,8 @@
 use tempfile::TempDir;
 
 use super::*;
-use crate::model::pack::PackId;
+use crate::model::pack::{PackId, Shard, Stripe};
+use crate::model::striping::Scheme;
 use crate::storage::disks::disks_test::{configured, disks_in};
 
 const ID: ShardId = ShardId {
@@ -31,7 +32,7 @@ async fn stores_return_any_range_until_a_shard_is_removed() {
     let files = |cipher| Box::new(FileShards::open(disks_in(&data, &["a", "b"]), cipher));
     let stores: [Box<dyn ShardStore>; 3] = [Box::<MemoryShards>::default(), files(None), files(cipher())];
     for store in stores {
-        store.put(ID, Tier::Hot, content()).await.unwrap();
+        store.put(ID, Tier::Hot, content(), None).await.unwrap();
         for range in [0..LEN, 5..6, 32_767..32_769, LEN - 1..LEN] {
             let expected = content().slice(range.start as usize..range.end as usize);
             assert!(store.read(ID, range).await.unwrap() == expected);
@@ -49,7 +50,7 @@ async fn corruption_affects_only_its_block() {
     for (cipher, directory) in [(None, "shards"), (cipher(), "shards-encrypted")] {
         let data = TempDir::new().unwrap();
         let store = FileShards::open(disks_in(&data, &[]), cipher);
-        store.put(ID, Tier::Hot, content()).await.unwrap();
+        store.put(ID, Tier::Hot, content(), None).await.unwrap();
         let mut stored = fs::read(file(&data, directory)).unwrap();
         stored[100] ^= 1;
         stored.pop();
@@ -66,7 +67,7 @@ async fn shard_moves_to_the_right_disk_and_gets_encrypted() {
     let data = TempDir::new().unwrap();
     let disks = disks_in(&data, &["a"]);
     FileShards::open(disks.clone(), None)
-        .put(ID, Tier::Warm, content())
+        .put(ID, Tier::Warm, content(), None)
         .await
         .unwrap();
     let (store, mut previous) = (FileShards::open(disks.clone(), cipher()), file(&data, "a/shards"));
@@ -77,11 +78,47 @@ async fn shard_moves_to_the_right_disk_and_gets_encrypted() {
         (&["a", "warm-"], "a"),
     ] {
         disks.configure(&configured(names)).unwrap();
-        store.relocate(ID, Tier::Warm, LEN).await.unwrap();
+        store.relocate(ID, Tier::Warm, None).await.unwrap();
         let expected = file(&data, &format!("{disk}/shards-encrypted"));
         assert!(expected.exists() && !previous.exists(), "{names:?}");
         previous = expected;
     }
     assert!(store.read(ID, 0..LEN).await.unwrap() == content());
     assert_eq!(store.unencrypted_bytes(), 0);
+}
+
+#[tokio::test]
+async fn description_is_added_to_an_old_shard_and_survives_encryption() {
+    let shard = Shard {
+        id: ID,
+        node: "described-node".parse().unwrap(),
+        checksum: 0,
+    };
+    let stripe = Stripe {
+        scheme: Scheme { data: 1, parity: 0 },
+        shard_bytes: LEN,
+        shards: vec![shard],
+    };
+    let description = PackDescription {
+        catalog: PackId(1),
+        tier: Tier::Hot,
+        stripe,
+        contents: Vec::new(),
+    };
+    let data = TempDir::new().unwrap();
+    let store = FileShards::open(disks_in(&data, &[]), None);
+    store.put(ID, Tier::Hot, content(), None).await.unwrap();
+    assert!(!store.is_described(ID).await.unwrap());
+    assert_eq!(store.description(ID).await.unwrap(), None);
+    store.describe(ID, description.clone()).await.unwrap();
+    for (cipher, directory) in [(None, "shards"), (cipher(), "shards-encrypted")] {
+        let store = FileShards::open(disks_in(&data, &[]), cipher.clone());
+        store.relocate(ID, Tier::Hot, Some(LEN)).await.unwrap();
+        assert!(store.is_described(ID).await.unwrap());
+        assert_eq!(store.description(ID).await.unwrap().unwrap(), description);
+        assert!(store.read(ID, 0..LEN).await.unwrap() == content());
+        let stored = fs::read(file(&data, directory)).unwrap();
+        let is_readable = String::from_utf8_lossy(&stored).contains("described-node");
+        assert_eq!(is_readable, cipher.is_none());
+    }
 }

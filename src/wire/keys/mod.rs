@@ -10,6 +10,7 @@ pub mod meta;
 pub mod names;
 pub mod packs;
 pub mod purge;
+pub mod quarantine;
 pub mod raft;
 pub mod references;
 pub mod row;

@@ -6,6 +6,7 @@ use crate::wire::keys::row::KeyRange;
 /// The chunk index has the same key layout as the index of replicas.
 pub use super::chunks::{chunk, chunks_after, decode_chunk};
 
+const DELETIONS_TAG: u8 = 0x00;
 const CONTENTS_TAG: u8 = 0x02;
 const PACK_TAG: u8 = 0x03;
 /// Sorts last, so a snapshot installation writes this key last. If it exists, the catalog is
@@ -20,6 +21,12 @@ fn tagged(tag: u8, id: PackId) -> Vec<u8> {
 #[must_use]
 pub fn contents(id: PackId) -> Vec<u8> {
     tagged(CONTENTS_TAG, id)
+}
+
+/// Returns the key of the deletion records of all packs whose IDs start with the same two bytes.
+#[must_use]
+pub fn deletions(id: PackId) -> Vec<u8> {
+    tagged(DELETIONS_TAG, id)[..3].to_vec()
 }
 
 /// Returns the key of a pack's record.

@@ -20,7 +20,9 @@ pub enum Referrer {
     /// A manifest that lists the chunk. Each manifest also has a reference to itself, whose only
     /// purpose is to identify it as a manifest.
     Manifest(ChunkId),
-    /// Marks a chunk that a scan found unreferenced. The value is the time of that scan.
+    /// Marks a chunk that may be garbage. A committed change that removes a reference writes an
+    /// empty value, which the next scan replaces with its time. A scan that finds an unreferenced
+    /// chunk without a marker writes a [`HeldChunk`](crate::model::quarantine::HeldChunk).
     Unreferenced,
 }
 

@@ -87,6 +87,10 @@ function redundancy(storage) {
       "Cold store": storage.cold_target ?? "None",
       "Waiting to be packed or moved": bytes(storage.pending_bytes),
       "Degraded stripes": number(storage.degraded_stripes),
+      Quarantine:
+        (storage.quarantine?.held ?? [])
+          .map((held) => `${words(held.kind)}: ${number(held.count)} (${bytes(held.bytes)})`)
+          .join(", ") || "Empty",
       Repair: `${count(storage.queued_stripes, "stripe")} queued, ${bytes(storage.repaired_bytes)} done`,
     }),
     table(

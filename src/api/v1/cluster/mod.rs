@@ -22,6 +22,7 @@ pub(crate) mod missing_objects;
 pub(crate) mod nodes;
 pub(crate) mod placed;
 pub(crate) mod placements;
+pub(crate) mod quarantine;
 pub(crate) mod recovery;
 pub(crate) mod regions;
 mod remote_region;
@@ -126,6 +127,27 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("storage.get", |api, _| Box::pin(storage::get(api))),
     )
     .responses(200, "The storage", json::<storage::RegionStorage>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/storage/rebuild",
+        "Scans this region's disks and cold store, and adds the packs that objects need to the pack \
+         catalog. The scan is complete when `quarantine.is_scanning` of the storage is false again.",
+        Handler::Operators("storage.rebuild", |api, _| Box::pin(quarantine::rebuild(api))),
+    )
+    .responses(202, "The scan has started", json::<quarantine::Quarantine>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/storage/purge",
+        "Ends the quarantine of this region's unknown data. Data that no object needs is then deleted.",
+        Handler::Operators("storage.purge", |api, http| {
+            Box::pin(quarantine::purge(api, http))
+        }),
+    )
+    .query(&[Text(
+        "force",
+        "Must be `true`, because the data cannot be recovered",
+    )])
+    .responses(202, "The deletion has started", json::<quarantine::Quarantine>()),
     Endpoint::new(
         Get,
         "/v1/cluster/upgrade",

@@ -6,7 +6,9 @@ use utoipa::ToSchema;
 use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::ClusterApi;
+use crate::api::v1::cluster::quarantine::Quarantine;
 use crate::model::ids::NodeId;
+use crate::model::quarantine::QuarantineAction;
 use crate::model::storage_class::Tier;
 use crate::model::storage_report::{StorageReport, StorageTally};
 
@@ -37,6 +39,9 @@ pub(crate) struct RegionStorage {
     pub(crate) lost_packs: u64,
     /// Bytes of shards that the nodes have rebuilt or moved since they started.
     pub(crate) repaired_bytes: u64,
+    /// Data that is kept because it is unknown.
+    #[serde(default)]
+    pub(crate) quarantine: Quarantine,
     /// The region's members.
     pub(crate) nodes: Vec<NodeDisks>,
 }
@@ -111,7 +116,8 @@ impl NodeDisks {
 
 pub(super) async fn get(api: &ClusterApi) -> HttpResult {
     let region = &api.node_admin.packs.region;
-    let (reports, mut tally) = (region.reports().await, StorageTally::default());
+    let (reports, quarantine) = tokio::join!(region.reports(), region.quarantine(QuarantineAction::Report));
+    let mut tally = StorageTally::default();
     for report in reports.iter().flat_map(|(_, report)| report) {
         tally.merge(report.tally.clone());
     }
@@ -144,6 +150,7 @@ pub(super) async fn get(api: &ClusterApi) -> HttpResult {
         queued_stripes: tally.health.queued,
         lost_packs: tally.health.lost,
         repaired_bytes: tally.repaired_bytes,
+        quarantine: quarantine.into(),
         nodes: reports
             .into_iter()
             .map(|(node, report)| NodeDisks::new(node, report))

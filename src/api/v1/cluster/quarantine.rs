@@ -1,0 +1,76 @@
+//! The endpoints that rebuild the pack catalog and purge quarantined data.
+
+use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::HttpResult;
+use crate::api::responses;
+use crate::api::state::ClusterApi;
+use crate::model::errors::RegionError;
+use crate::model::quarantine::{QuarantineAction, QuarantineReport};
+
+/// A region's unknown object data, which is kept for at least a week.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Quarantine {
+    /// One entry for each kind of data that is in quarantine.
+    pub(crate) held: Vec<QuarantinedData>,
+    /// Number of packs and shards that the nodes have adopted since they started.
+    pub(crate) adopted: u64,
+    /// Whether a requested scan is still running.
+    pub(crate) is_scanning: bool,
+    /// The reason why the latest scan was incomplete, or null.
+    pub(crate) error: Option<String>,
+}
+
+/// The quarantined data of one kind.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct QuarantinedData {
+    /// `shards`, `cold_objects`, `foreign_objects`, `packs` or `chunks`.
+    pub(crate) kind: String,
+    /// Number of items.
+    pub(crate) count: u64,
+    /// Size of the items. Always 0 for `foreign_objects`.
+    pub(crate) bytes: u64,
+}
+
+impl From<QuarantineReport> for Quarantine {
+    fn from(report: QuarantineReport) -> Self {
+        let held = report.held.into_iter().filter(|(_, amount)| amount.count > 0);
+        let held = held.map(|(kind, amount)| QuarantinedData {
+            kind: kind.to_string(),
+            count: amount.count,
+            bytes: amount.bytes,
+        });
+        Self {
+            held: held.collect(),
+            adopted: report.adopted,
+            is_scanning: report.is_scanning,
+            error: report.error,
+        }
+    }
+}
+
+pub(super) async fn rebuild(api: &ClusterApi) -> HttpResult {
+    start(api, QuarantineAction::Scan).await
+}
+
+pub(super) async fn purge(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    if !http.query.flag("force")? {
+        let reason = "quarantined data may be the only copy of objects whose records are missing: \
+                      pass --force (force=true) if no node, region or snapshot will bring records back";
+        return Err(RegionError::Conflict(reason.to_owned()).into());
+    }
+    start(api, QuarantineAction::Expire).await
+}
+
+async fn start(api: &ClusterApi, action: QuarantineAction) -> HttpResult {
+    let region = &api.node_admin.packs.region;
+    if !region.describes_packs() {
+        let reason = "this operation requires feature level 3: run `atoll upgrade finalize` first";
+        return Err(RegionError::Conflict(reason.to_owned()).into());
+    }
+    let quarantine = Quarantine::from(region.quarantine(action).await);
+    Ok(responses::json_with_status(StatusCode::ACCEPTED, &quarantine))
+}

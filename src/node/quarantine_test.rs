@@ -1,0 +1,238 @@
+//! Tests of the quarantine and of the recovery of the pack catalog (decision 0096).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::sleep;
+
+use crate::model::chunk::ChunkId;
+use crate::model::pack::{PackId, ShardId};
+use crate::model::storage_class::Tier;
+use crate::node::packs_test::{active_packs, packing, put, settle};
+use crate::node::test_cluster::objects::content;
+use crate::node::test_cluster::{ClusterNode, TestCluster, until};
+use crate::ports::cold::ColdStore as _;
+use crate::ports::shards::ShardStore as _;
+use crate::ports::store::{Durability, Family, Store as _, WriteSet};
+use crate::storage::{MemoryCold, MemoryShards};
+
+const CLASSES: [&str; 2] = ["STANDARD_IA", "GLACIER_IR"];
+const TIERS: [Tier; 2] = [Tier::Warm, Tier::Cold];
+/// The grace period of [`packing`], which is also its quarantine period.
+const PERIOD: Duration = Duration::from_secs(600);
+
+fn body(key: &str) -> Bytes {
+    content(key, 100_000)
+}
+
+/// Stores one warm and one cold object, each named after its class.
+async fn fill(nodes: &[ClusterNode]) {
+    for class in CLASSES {
+        put(&nodes[0], class, class, &body(class)).await;
+    }
+    settle(nodes, &TIERS).await;
+}
+
+async fn start_node(cold: &Arc<MemoryCold>) -> TestCluster {
+    packing(TestCluster::builder().region("us", 1).partitions(1), cold)
+        .start_with_bucket()
+        .await
+}
+
+async fn is_readable(node: &ClusterNode, key: &str) -> bool {
+    let version = node.find_object(key).await.unwrap();
+    node.read_object(key, &version, 0..100_000)
+        .await
+        .is_ok_and(|bytes| bytes == body(key))
+}
+
+fn clear(node: &ClusterNode, family: Family) {
+    let mut set = WriteSet::new();
+    set.delete_range(family, &[], &[0xff; 64]);
+    node.disk.store.write(&[set], Durability::Synced).unwrap();
+}
+
+/// Starts a scan, waits for its end, and returns the kinds of data in quarantine.
+async fn scan(node: &ClusterNode, operation: &str) -> Vec<String> {
+    node.request(&format!("POST /v1/cluster/storage/{operation}"), &[], "")
+        .await
+        .expect(202);
+    let status = async || node.request_ok("GET /v1/cluster/storage", "").await.json()["quarantine"].clone();
+    until(async || status().await["is_scanning"] == false).await;
+    let status = status().await;
+    assert!(status["error"].is_null(), "{status}");
+    let held = status["held"].as_array().unwrap().iter();
+    held.map(|held| held["kind"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+#[tokio::test]
+async fn catalog_is_rebuilt_from_packs_that_were_written_without_descriptions() {
+    let builder = TestCluster::builder().region("us", 3).partitions(1);
+    let cluster = packing(builder, &Arc::default()).start_with_bucket().await;
+    let nodes = cluster.nodes();
+    fill(nodes).await;
+    nodes
+        .iter()
+        .for_each(|node| node.disk.shards.clear_descriptions());
+    scan(&nodes[0], "rebuild").await;
+
+    nodes.iter().for_each(|node| clear(node, Family::Packs));
+    nodes[2].disk.shards.clear();
+    assert!(scan(&nodes[0], "rebuild").await.is_empty());
+    for class in CLASSES {
+        assert!(is_readable(&nodes[2], class).await, "{class}");
+    }
+    settle(nodes, &TIERS).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn cold_objects_of_an_unknown_catalog_are_copied_and_never_deleted() {
+    let cold = Arc::<MemoryCold>::default();
+    let cluster = start_node(&cold).await;
+    let node = &cluster[0];
+    put(node, "a", "GLACIER_IR", &body("a")).await;
+    settle(cluster.nodes(), &[Tier::Cold]).await;
+    let before = cold.objects().clone();
+    clear(node, Family::Packs);
+    clear(node, Family::Chunks);
+    scan(node, "rebuild").await;
+    assert!(is_readable(node, "a").await);
+    assert_eq!(scan(node, "purge?force=true").await, ["foreign_objects"]);
+    assert!(before.keys().all(|path| cold.objects().contains_key(path)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unknown_data_is_kept_for_the_period_across_restarts() {
+    let cold = Arc::<MemoryCold>::default();
+    let mut cluster = start_node(&cold).await;
+    fill(cluster.nodes()).await;
+    let shards = Arc::clone(&cluster[0].disk.shards);
+    let shard = ShardId {
+        pack: PackId(1),
+        index: 0,
+        revision: 1,
+    };
+    shards.put(shard, Tier::Hot, body("x"), None).await.unwrap();
+    let listed = cold.objects().keys().next().unwrap().clone();
+    let path = format!("{}/{}", listed.rsplit_once('/').unwrap().0, PackId(2));
+    cold.put(&path, vec![(ChunkId::in_default_scope(&body("x")), body("x"))])
+        .await
+        .unwrap();
+    assert_eq!(scan(&cluster[0], "rebuild").await, ["shards", "cold_objects"]);
+    cluster[0]
+        .request("POST /v1/cluster/storage/purge", &[], "")
+        .await
+        .expect(409);
+
+    for is_kept in [true, false] {
+        cluster.stop_node("us-1").await;
+        sleep(2 * PERIOD).await;
+        cluster.start_nodes(&["us-1"]).await;
+        sleep(PERIOD * 11 / 20).await;
+        assert_eq!(shards.ids().contains(&shard), is_kept);
+        assert_eq!(cold.objects().contains_key(&path), is_kept);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pack_outlives_the_grace_period_if_its_rows_vanish_without_a_deletion() {
+    let cold = Arc::<MemoryCold>::default();
+    let cluster = start_node(&cold).await;
+    let node = &cluster[0];
+    put(node, "vanished", "STANDARD_IA", &body("vanished")).await;
+    settle(cluster.nodes(), &[Tier::Warm]).await;
+    clear(node, Family::References);
+    put(node, "deleted", "GLACIER_IR", &body("deleted")).await;
+    settle(cluster.nodes(), &[Tier::Cold]).await;
+    node.s3("DELETE /photos/deleted", &[], "").await.expect(204);
+    sleep(PERIOD + Duration::from_secs(5)).await;
+    assert_eq!(scan(node, "rebuild").await, ["packs"]);
+    assert!(cold.objects().is_empty());
+    assert!(is_readable(node, "vanished").await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_pack_on_a_restored_disk_is_used_only_if_its_successor_is_lost() {
+    let cold = Arc::<MemoryCold>::default();
+    let cluster = start_node(&cold).await;
+    let node = &cluster[0];
+    put(node, "a", "STANDARD_IA", &body("a")).await;
+    put(node, "large", "STANDARD_IA", &content("large", 500_000)).await;
+    settle(cluster.nodes(), &[Tier::Warm]).await;
+    let snapshot = MemoryShards::default();
+    snapshot.copy_from(&node.disk.shards);
+    erase(node, "large").await;
+    let is_replaced = || {
+        snapshot
+            .ids()
+            .iter()
+            .all(|id| !node.disk.shards.ids().contains(id))
+    };
+    assert!(is_replaced());
+
+    node.disk.shards.copy_from(&snapshot);
+    assert!(scan(node, "rebuild").await.is_empty());
+    assert!(is_replaced() && is_readable(node, "a").await);
+    assert!(!node.disk.contains(&content("large", 32)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn shard_that_was_rebuilt_after_a_snapshot_replaces_the_listed_shard() {
+    let cluster = start_node(&Arc::default()).await;
+    let node = &cluster[0];
+    fill(cluster.nodes()).await;
+    let stripe = active_packs(node)
+        .into_iter()
+        .find_map(|pack| pack.stripe)
+        .unwrap();
+    let listed = stripe.shards[0].id;
+    let bytes = node
+        .disk
+        .shards
+        .read(listed, 0..stripe.shard_bytes)
+        .await
+        .unwrap();
+    node.disk.shards.clear();
+    node.disk
+        .shards
+        .put(
+            ShardId {
+                revision: 9,
+                ..listed
+            },
+            Tier::Warm,
+            bytes,
+            None,
+        )
+        .await
+        .unwrap();
+    scan(node, "rebuild").await;
+    assert!(is_readable(node, "STANDARD_IA").await);
+}
+
+async fn erase(node: &ClusterNode, prefix: &str) {
+    let request = format!("POST /v1/cluster/erasures?namespace=photos&prefix={prefix}");
+    let started = node.request_ok(&request, "").await.json();
+    let status = format!("GET /v1/cluster/erasures/{}", started["id"].as_str().unwrap());
+    until(async || node.request_ok(&status, "").await.json()["state"] == "complete").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn erasure_removes_quarantined_data() {
+    let cold = Arc::<MemoryCold>::default();
+    let cluster = start_node(&cold).await;
+    let node = &cluster[0];
+    fill(cluster.nodes()).await;
+    for class in CLASSES {
+        node.s3(&format!("DELETE /photos/{class}"), &[], "")
+            .await
+            .expect(204);
+    }
+    clear(node, Family::Packs);
+    assert_eq!(scan(node, "rebuild").await, ["shards", "cold_objects"]);
+    erase(node, "GLACIER").await;
+    assert!(cold.objects().is_empty() && node.disk.shards.ids().is_empty());
+}

@@ -1,0 +1,215 @@
+//! Decides whether stored data that the catalog does not list is adopted, kept or deleted
+//! (decision 0096).
+//!
+//! Data that a row needs is adopted, even if it has a deletion record, because the pack that
+//! replaced it may have been lost with a restored disk. Other data is deleted only if it has a
+//! deletion record, its quarantine is over, or an erasure covers it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::model::chunk::{Chunk, ChunkId, ChunkOwner};
+use crate::model::errors::RegionError;
+use crate::model::limits;
+use crate::model::pack::{Contents, Pack, PackChange, PackId};
+use crate::model::quarantine::{Amount, UnknownKind};
+use crate::model::storage_class::Tier;
+use crate::packs::reader::PackReader;
+use crate::packs::region::PackRegion;
+use crate::packs::writer::PackWriter;
+use crate::ports::clock::Clock as _;
+use crate::storage::Quarantine;
+
+/// The region's need for the chunks of an unlisted pack.
+#[derive(Default)]
+pub(super) struct Need {
+    /// Referenced chunks that no replica and no listed pack can supply.
+    pub(super) missing: BTreeSet<ChunkId>,
+    /// Chunks that a listed pack can supply.
+    pub(super) packed: BTreeSet<ChunkId>,
+    /// Owners of the unreferenced chunks.
+    garbage_owners: BTreeSet<ChunkOwner>,
+}
+
+/// The data that one scan has left in quarantine.
+#[derive(Default)]
+pub(super) struct Held {
+    packs: BTreeSet<PackId>,
+    amount: Amount,
+}
+
+impl Held {
+    pub(super) fn add(&mut self, pack: PackId, bytes: u64) {
+        self.packs.insert(pack);
+        self.amount.record(bytes);
+    }
+
+    /// Reports the result of a complete scan, and removes the records of all other packs.
+    pub(super) async fn finish(&self, kind: UnknownKind, quarantine: &Quarantine) -> Result<(), RegionError> {
+        quarantine.set_amount(kind, self.amount);
+        for id in quarantine.held(kind).await?.difference(&self.packs) {
+            quarantine.remove(kind, *id).await;
+        }
+        Ok(())
+    }
+}
+
+/// The rules that the scans of the disks and of the cold store share.
+pub(super) struct Orphans<'a> {
+    pub(super) region: &'a PackRegion,
+    pub(super) reader: &'a PackReader,
+    pub(super) quarantine: &'a Quarantine,
+    writer: &'a PackWriter,
+    /// The owners whose unreferenced chunks an erasure must remove.
+    erased: Option<&'a BTreeSet<ChunkOwner>>,
+}
+
+impl<'a> Orphans<'a> {
+    pub(super) fn new(writer: &'a PackWriter, erased: Option<&'a BTreeSet<ChunkOwner>>) -> Self {
+        Self {
+            region: &writer.region,
+            reader: &writer.reader,
+            quarantine: &writer.region.chunks.quarantine,
+            writer,
+            erased,
+        }
+    }
+
+    /// Returns whether this node has been unable to fetch a referenced chunk for some time.
+    pub(super) fn is_data_missing(&self) -> bool {
+        let age_ms = self
+            .region
+            .chunks
+            .backlog()
+            .oldest_age_ms(self.region.clock.tick());
+        Duration::from_millis(age_ms) > self.region.options.pack_interval
+    }
+
+    /// Queries the reachable nodes. Rows on other nodes may need further chunks.
+    pub(super) async fn need(&self, contents: &Contents) -> Result<Need, RegionError> {
+        let mut need = Need::default();
+        for page in contents.chunks(limits::CHUNK_PAGE_MAX) {
+            let ids: Vec<ChunkId> = page.iter().map(|(id, _)| *id).collect();
+            let evidence = self.region.evidence(&ids).await?;
+            let packed = Box::pin(self.reader.available(&ids)).await?;
+            for ((id, evidence), is_packed) in ids.into_iter().zip(evidence).zip(packed) {
+                if is_packed {
+                    need.packed.insert(id);
+                }
+                if !evidence.is_referenced {
+                    need.garbage_owners.insert(id.owner());
+                } else if !is_packed && !evidence.has_replica {
+                    need.missing.insert(id);
+                }
+            }
+        }
+        Ok(need)
+    }
+
+    /// Records a catalog ID of this region. An empty catalog takes over the ID, and with it the
+    /// directory in the cold store.
+    pub(super) async fn continue_catalog(&self, id: PackId) -> Result<(), RegionError> {
+        self.quarantine.add_catalog(id).await?;
+        if !self.region.chunks.has_packs() {
+            self.region.commit(PackChange::initialize(id)).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn is_deleted(&self, id: PackId) -> Result<bool, RegionError> {
+        self.region.catalog(move |catalog| catalog.is_deleted(id)).await
+    }
+
+    /// Adds a pack or a shard to the catalog, unless another change comes first.
+    pub(super) async fn adopt(&self, pack: Pack, contents: Contents) -> Result<(), RegionError> {
+        let id = pack.id;
+        if self.region.commit(PackChange::Put(pack, contents)).await? {
+            self.on_adopted(id);
+        }
+        Ok(())
+    }
+
+    /// Writes chunks to a new pack, because their `source` cannot be added to the catalog.
+    pub(super) async fn copy(
+        &self,
+        source: PackId,
+        tier: Tier,
+        chunks: Vec<Chunk>,
+    ) -> Result<(), RegionError> {
+        if Box::pin(self.writer.write_chunks(tier, chunks)).await? {
+            self.on_adopted(source);
+        }
+        Ok(())
+    }
+
+    fn on_adopted(&self, pack: PackId) {
+        tracing::warn!(%pack, "adopted data that objects need and that was missing from the pack catalog");
+        self.region.stats.sweeps.on_adopted();
+    }
+
+    /// Keeps an unlisted pack in quarantine, or commits its deletion. Returns whether the caller
+    /// may delete the data. `contents` is `None` if the pack has no readable description.
+    pub(super) async fn may_delete(
+        &self,
+        kind: UnknownKind,
+        id: PackId,
+        contents: Option<(&Contents, &Need)>,
+    ) -> Result<bool, RegionError> {
+        let is_deleted = self.is_deleted(id).await?;
+        let is_erased = self
+            .erased
+            .is_some_and(|owners| contents.is_none_or(|(_, need)| !need.garbage_owners.is_disjoint(owners)));
+        if !is_deleted && !is_erased && !self.quarantine.hold(kind, id).await? {
+            return Ok(false);
+        }
+        let is_needed = match contents {
+            Some((contents, _)) => {
+                // Fails unless the reachable nodes have the latest rows of all partitions.
+                let ids: Vec<ChunkId> = contents.iter().map(|(id, _)| *id).collect();
+                let demands = self.region.survey(&ids, true).await?;
+                let need = self.need(contents).await?;
+                let mut demands = ids.iter().zip(demands);
+                demands.any(|(id, demand)| demand.needs_pack && !need.packed.contains(id))
+            }
+            None => self.is_data_missing(),
+        };
+        if is_needed {
+            if is_erased {
+                return Err(RegionError::unavailable(format!(
+                    "the quarantined pack {id} may have both erased data and data that objects need: if \
+                     this persists, restore or delete the objects that `atoll verify` lists"
+                )));
+            }
+            return Ok(false);
+        }
+        if is_deleted {
+            return Ok(true);
+        }
+        let is_committed = self.region.destroy(id, 0, Vec::new()).await?;
+        if is_committed {
+            tracing::warn!(pack = %id, %kind, is_erased, "deleting quarantined data that no object needs");
+        }
+        Ok(is_committed)
+    }
+
+    /// Returns whether a retired pack must be kept, because one of its `unreferenced` chunks was not
+    /// released by a deletion. The rows of that chunk may have been rolled back or lost.
+    pub(super) async fn holds_retired(
+        &self,
+        id: PackId,
+        unreferenced: &[ChunkId],
+    ) -> Result<bool, RegionError> {
+        for ids in unreferenced.chunks(limits::CHUNK_PAGE_MAX) {
+            if self
+                .region
+                .evidence(ids)
+                .await?
+                .iter()
+                .any(|chunk| !chunk.is_released)
+            {
+                return Ok(!self.quarantine.hold(UnknownKind::Packs, id).await?);
+            }
+        }
+        Ok(false)
+    }
+}

@@ -1,0 +1,207 @@
+//! Objects survive the loss or the rollback of data directories while the object disks are intact
+//! (decision 0096).
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use atoll::ports::store::{Durability, Family, Store as _, WriteSet};
+use atoll::storage::{RocksConfig, RocksStore};
+use futures_util::future::join_all;
+
+use crate::harness::{Cluster, CommandOutput, atoll, check, free_port, wait_until};
+use crate::nodes::wait_until_writable;
+use crate::rollbacks::copy_directory;
+
+const TABLES: &str = "[storage]\npack_after_ms = 1000\npack_interval_ms = 300\n\
+                      [objects]\nlifecycle_day_ms = 4000\ngarbage_grace_ms = 4000\n";
+const OBJECTS: usize = 12;
+const OBJECT_BYTES: usize = 256 * 1024;
+
+fn content(number: usize) -> Vec<u8> {
+    let mut bytes = vec![0; OBJECT_BYTES];
+    blake3::Hasher::new()
+        .update(&number.to_le_bytes())
+        .finalize_xof()
+        .fill(&mut bytes);
+    bytes
+}
+
+fn run(cluster: &Cluster, arguments: &[&str]) -> CommandOutput {
+    atoll(&[arguments, &["--endpoint", &cluster.nodes()[0].url()]].concat())
+}
+
+fn files_below(path: &Path) -> Vec<PathBuf> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries
+            .flatten()
+            .flat_map(|entry| files_below(&entry.path()))
+            .collect(),
+        Err(_) => vec![path.to_owned()],
+    }
+}
+
+/// Returns the files in the given subdirectory of all object disks.
+fn files(cluster: &Cluster, directory: &str) -> BTreeSet<PathBuf> {
+    let all = files_below(&cluster.dir().join("disks")).into_iter();
+    all.filter(|file| file.iter().any(|name| name == directory))
+        .collect()
+}
+
+/// Starts three nodes with one object disk each, and waits until the objects exist only in stripes.
+async fn start(tables: &str) -> Cluster {
+    let cluster = Cluster::builder()
+        .regions(1)
+        .nodes(3)
+        .partitions(1)
+        .tables(tables)
+        .prepare()
+        .await;
+    for node in cluster.nodes() {
+        let disk = cluster.dir().join("disks").join(node.node());
+        fs::create_dir_all(&disk).unwrap();
+        fs::write(node.certificates().join("root.key"), "5a".repeat(32)).unwrap();
+        let quic = format!("quic = \"127.0.0.1:{}\"\n", node.port);
+        let added = format!(
+            "{quic}s3 = '127.0.0.1:{}'\ndisks = [{{ path = '{}' }}]\n",
+            free_port(),
+            disk.display()
+        );
+        node.edit_config(|text| {
+            text.replace(&quic, &added)
+                .replace("[[region]]\n", "[[region]]\nerasure_coding = '2+1'\n")
+        });
+    }
+    start_nodes(&cluster).await;
+    run(&cluster, &["bucket", "create", "photos"]).expect(0);
+    let file = cluster.dir().join("object");
+    for number in 0..OBJECTS {
+        fs::write(&file, content(number)).unwrap();
+        run(
+            &cluster,
+            &[
+                "object",
+                "put",
+                &format!("photos/{number}"),
+                file.to_str().unwrap(),
+            ],
+        )
+        .expect(0);
+    }
+    wait_until("the replicas are released", async || {
+        let mut pages = Vec::new();
+        for node in cluster.nodes() {
+            pages.push(node.call("GET", "/metrics", "").await.text());
+        }
+        let is_zero = |line: &str| line.starts_with("atoll_chunks_bytes") && line.ends_with(" 0");
+        check(
+            pages.iter().all(|page| page.lines().any(is_zero)),
+            "replicas remain",
+        )
+    })
+    .await;
+    cluster
+}
+
+async fn start_nodes(cluster: &Cluster) {
+    join_all(cluster.nodes().iter().map(|node| node.start())).await;
+    wait_until_writable(&cluster.nodes()[0]).await;
+}
+
+async fn stop_nodes(cluster: &Cluster) {
+    join_all(cluster.nodes().iter().map(|node| node.stop())).await;
+}
+
+fn read(cluster: &Cluster, number: usize) -> Result<(), String> {
+    let file = cluster.dir().join("object");
+    let output = run(
+        cluster,
+        &[
+            "object",
+            "get",
+            &format!("photos/{number}"),
+            file.to_str().unwrap(),
+        ],
+    );
+    check(
+        output.code == Some(0) && fs::read(file).unwrap() == content(number),
+        output.stderr,
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_command_rebuilds_a_catalog_that_was_destroyed_on_every_node() {
+    let cluster = start(TABLES).await;
+    stop_nodes(&cluster).await;
+    for node in cluster.nodes() {
+        let (store, _) = RocksStore::open(&node.data(), RocksConfig::default()).unwrap();
+        let mut set = WriteSet::new();
+        set.delete_range(Family::Packs, &[0], &[0xff]);
+        store.write(&[set], Durability::Synced).unwrap();
+        // With the default interval, the command runs before any background scan.
+        node.edit_config(|text| text.replace("pack_interval_ms = 300\n", ""));
+    }
+    start_nodes(&cluster).await;
+    run(&cluster, &["verify"]).expect(1);
+    run(&cluster, &["storage", "rebuild"])
+        .expect(0)
+        .expect_stderr(&["0 lost, 0 unknown"]);
+    (0..OBJECTS).for_each(|number| read(&cluster, number).unwrap());
+    cluster.stop_and_verify().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts a region twice, and waits for its packs to be rewritten"]
+async fn old_objects_survive_the_restore_of_a_majority_of_the_data_directories() {
+    let cluster = start(TABLES).await;
+    let restored = &cluster.nodes()[..2];
+    stop_nodes(&cluster).await;
+    for node in restored {
+        copy_directory(&node.data(), &node.data().with_extension("snapshot"));
+    }
+    start_nodes(&cluster).await;
+    let old = files(&cluster, "shards");
+    for number in (0..OBJECTS).filter(|number| *number != 1) {
+        run(&cluster, &["object", "delete", &format!("photos/{number}")]).expect(0);
+    }
+    wait_until("the packs are rewritten", async || {
+        check(files(&cluster, "shards").is_disjoint(&old), "old shards remain")
+    })
+    .await;
+    stop_nodes(&cluster).await;
+
+    for node in restored {
+        node.set_data(&node.data().with_extension("snapshot"));
+    }
+    join_all(restored.iter().map(|node| node.start())).await;
+    wait_until_writable(&restored[0]).await;
+    cluster.nodes()[2].start().await;
+    wait_until("the newer pack is adopted without a command", async || {
+        read(&cluster, 1)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "recovers a lost quorum, and adds two nodes"]
+async fn encrypted_disks_are_adopted_after_two_nodes_lose_their_data_directories() {
+    let cluster = start(&format!("{TABLES}[encryption]\nkey_file = 'root.key'\n")).await;
+    let lost = &cluster.nodes()[1..];
+    for node in lost {
+        node.kill();
+        fs::remove_dir_all(node.data()).unwrap();
+    }
+    for node in lost {
+        node.start().await;
+    }
+    let recover = ["node", "recover", "us-east-2", "us-east-3", "--yes"];
+    wait_until("the region has detected the loss", async || {
+        let output = run(&cluster, &recover);
+        check(output.code == Some(0), output.stderr)
+    })
+    .await;
+    for node in lost {
+        run(&cluster, &["node", "add", &node.node()]).expect(0);
+    }
+    (0..OBJECTS).for_each(|number| read(&cluster, number).unwrap());
+}

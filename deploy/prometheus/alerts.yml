@@ -316,6 +316,15 @@ groups:
           summary: "Requests from {{ $labels.region }} to its cold store are failing"
           runbook_url: docs/operations/alerts.md#atollcoldstorefailing
 
+      - alert: AtollDataQuarantined
+        # Crashes and interrupted uploads leave small amounts.
+        expr: sum by (region) (atoll_storage_quarantined_bytes) > 2^30
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.region }} has unknown object data that will be deleted after a week"
+          runbook_url: docs/operations/alerts.md#atolldataquarantined
+
       - alert: AtollRequestsRejected
         # Excludes `stopping` and `expelled`, which result from operator actions.
         expr: sum by (region, node, reason) (rate(atoll_admission_rejections_total{reason=~"requests|bytes"}[1m])) > 1

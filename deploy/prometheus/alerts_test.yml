@@ -526,6 +526,10 @@ tests:
         values: "5x40"
       - series: atoll_object_disk_size_bytes{region="us-east", node="us-east-1", disk="/mnt/a"}
         values: "100x40"
+      - series: atoll_storage_quarantined_bytes{region="us-east", node="us-east-1", kind="shards"}
+        values: "2000000000x40"
+      - series: atoll_storage_quarantined_bytes{region="eu-west", node="eu-west-1", kind="chunks"}
+        values: "1000000x40"
       - series: atoll_cold_store_failing{region="us-east", node="us-east-1"}
         values: "1x40"
       - series: atoll_cold_store_failing{region="eu-west", node="eu-west-1"}
@@ -559,6 +563,13 @@ tests:
             exp_annotations:
               summary: Requests from us-east to its cold store are failing
               runbook_url: docs/operations/alerts.md#atollcoldstorefailing
+      - eval_time: 31m
+        alertname: AtollDataQuarantined
+        exp_alerts:
+          - exp_labels: {severity: ticket, region: us-east}
+            exp_annotations:
+              summary: us-east has unknown object data that will be deleted after a week
+              runbook_url: docs/operations/alerts.md#atolldataquarantined
       - eval_time: 31m
         alertname: AtollObjectDisksFilling
         exp_alerts:

@@ -33,8 +33,8 @@ use crate::ports::error_chain;
 use crate::ports::link::Network as _;
 use crate::ports::store::{Store, StoreError};
 use crate::storage::{
-    CommitterThread, DiskOwner, Disks, FileChunks, FileShards, Fingerprint, Identity, RocksStore, permissions,
-    read as read_identity,
+    CommitterThread, DiskOwner, Disks, FileChunks, FileShards, Fingerprint, Identity, RocksStore,
+    permissions, read as read_identity,
 };
 use crate::supervision::Supervisor;
 use crate::transport::QuicNetwork;

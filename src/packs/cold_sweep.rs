@@ -216,7 +216,12 @@ impl<'a> ColdSweep<'a> {
             .map(|(chunk, _)| chunk)
             .collect();
         chunks.retain(|chunk| need.missing.contains(&chunk.id()));
-        if self.orphans.copy(object.id, Tier::Cold, chunks.clone()).await.is_ok() {
+        if self
+            .orphans
+            .copy(object.id, Tier::Cold, chunks.clone())
+            .await
+            .is_ok()
+        {
             return Ok(());
         }
         // The store is read-only until this cluster has claimed it.

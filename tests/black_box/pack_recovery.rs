@@ -82,8 +82,8 @@ async fn start(tables: &str) -> Cluster {
             &[
                 "object",
                 "put",
-                &format!("photos/{number}"),
                 file.to_str().unwrap(),
+                &format!("photos/{number}"),
             ],
         )
         .expect(0);
@@ -162,7 +162,7 @@ async fn old_objects_survive_the_restore_of_a_majority_of_the_data_directories()
     start_nodes(&cluster).await;
     let old = files(&cluster, "shards");
     for number in (0..OBJECTS).filter(|number| *number != 1) {
-        run(&cluster, &["object", "delete", &format!("photos/{number}")]).expect(0);
+        run(&cluster, &["object", "rm", &format!("photos/{number}")]).expect(0);
     }
     wait_until("the packs are rewritten", async || {
         check(files(&cluster, "shards").is_disjoint(&old), "old shards remain")

@@ -57,6 +57,9 @@ def garbage(options):
         _, contents = kill_while_writing(cluster, options.kills)
         contents |= leave_garbage(cluster, contents)
         before, mib_before = cluster.stop_and_verify(), cluster.chunk_mib()
+        # Shortens the quarantine of interrupted uploads to the grace period.
+        cluster.objects += ", lifecycle_day_ms = 60000"
+        cluster.write_config()
         cluster.start_nodes()
         # Garbage collection runs eight times per grace period. Allow three extra passes: one to
         # find the garbage, one for chunks referenced by a collected manifest, and one as a margin.

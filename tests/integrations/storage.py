@@ -115,6 +115,7 @@ def wait_for_stripes(nodes, scheme):
     def is_settled(status):
         stripes = {entry["redundancy"]: entry["count"] for entry in status["stripes"]}
         files = len(shard_files(*(node.data for node in nodes)))
+        files -= sum(held["count"] for held in status["quarantine"]["held"] if held["kind"] == "shards")
         return not status["pending_bytes"] and list(stripes) == [parity] and files == stripes[parity] * (data + parity)
 
     return wait_for(nodes[0], f"all data is in complete {scheme} stripes", is_settled)
@@ -287,7 +288,7 @@ def disks(sandbox):
     (nodes[2].data / "alias").symlink_to("disk2")
     for options, expected in [
         ('disks = [{ path = "disk2" }, { path = "alias" }]\n', "list each directory once"),
-        (f'disks = [{{ path = "{nodes[1].data / "disk2"}" }}]\n', "belongs to another node"),
+        (f'disks = [{{ path = "{nodes[1].data / "disk2"}" }}]\n', "belongs to a different data directory"),
     ]:
         nodes[2].options = options
         cluster.write_config()
@@ -399,6 +400,7 @@ def tiers(sandbox):
     note("deleting the objects")
     directory = next(iter(cold.sizes())).rsplit("/", 1)[0]
     cold.s3.put_object(Bucket="backups", Key=f"{directory}/0123456789abcdef", Body=b"orphan")
+    check("cold object" in cli(nodes[0], "storage", "rebuild"), "the unknown object is not in quarantine")
     objects.put(nodes[0], "old/b", 200_000)
     command("aws", "s3", "rm", "--recursive", "--endpoint-url", nodes[0].s3_url, f"s3://{BUCKET}")
     until("the cold store and the disks are empty", lambda: not cold.sizes() and not shard_files(cluster.directory), SETTLE_SECONDS)

@@ -107,7 +107,8 @@ impl Backups {
     }
 
     /// Returns the backup of a lost predecessor that has the newest restore point, and the problems
-    /// with other backups. Selects none if the backups are from several clusters.
+    /// with other backups. Selects none if there are problems, because an unreadable backup may be
+    /// much newer.
     pub(crate) async fn restore_source(&self) -> (Option<BackupName>, Vec<String>) {
         let mut candidates = Vec::new();
         let mut problems = Vec::new();
@@ -130,6 +131,8 @@ impl Backups {
         }
         if candidates.windows(2).any(|pair| pair[0].1 != pair[1].1) {
             problems.push("the backups were written by different clusters".to_owned());
+        }
+        if !problems.is_empty() {
             return (None, problems);
         }
         (candidates.into_iter().max().map(|(.., name)| name), problems)

@@ -57,7 +57,7 @@ mod quarantine;
 mod readmit;
 mod records;
 mod recover;
-mod recovery_secrets;
+pub(crate) mod recovery_secrets;
 mod region;
 mod restore;
 mod scrub;

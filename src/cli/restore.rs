@@ -279,7 +279,7 @@ impl ClusterRestore<'_> {
     /// Returns whether the global data is in place, and a placement still needs its restore.
     async fn only_placements_remain(global: &Engine) -> bool {
         let status = &global.status;
-        if status.pending || (!status.restored && status.source.is_some()) {
+        if needs_restore(status) {
             return false;
         }
         for name in status.placements.keys() {
@@ -341,7 +341,7 @@ impl ClusterRestore<'_> {
                 .filter(|_| engine.status.pending)
                 .map(|name| format!(", or abandon the data with `atoll placement open {name} --force`"));
             self.report.problems.push(format!(
-                "{subject}: no usable backup was found: check the [[backup]] tables in regions.toml \
+                "{subject}: no backup could be selected: check the [[backup]] tables in regions.toml \
                  and name the backup in the command{}",
                 exit.unwrap_or_default()
             ));

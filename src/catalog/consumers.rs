@@ -1,6 +1,7 @@
 //! This node's view of the durable log consumers, which are the equivalent of PostgreSQL's
 //! replication slots (decision 0073).
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,10 +12,12 @@ use crate::model::digest::DigestSum;
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
 use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::ports::store::Store;
-use crate::storage::partition::{LogTail, NextEntry, ReadError};
+use crate::ports::store::{Family, Store};
+use crate::storage::partition::{LogTail, NextEntry, ReadError, scan};
 use crate::topology::partition_table::{PartitionTable, PartitionView};
 use crate::wire::consumer::{self, Consumer, ConsumerId};
+use crate::wire::keys::log::LogKey;
+use crate::wire::values::decode_commit;
 
 /// The progress of a consumer in the partitions on this node.
 #[derive(Debug, Clone)]
@@ -49,6 +52,51 @@ impl ConsumerCatalog {
         let delays =
             backups.map(|backup| Duration::from_millis(now.millis_since(backup.updated_at)).min(HOLD_MAX));
         delays.fold(grace, Ord::max)
+    }
+
+    /// Returns the time for which the chunks that this node's partitions have released may still be
+    /// needed by a backup. An idle backup does not update its cursor, but needs no chunks either.
+    pub(crate) fn backup_delay(&self, now: WallTime) -> Duration {
+        let delay = self.extend_for_backups(Duration::ZERO, now);
+        if delay.is_zero() || self.has_unarchived_data().unwrap_or(true) {
+            delay
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    fn has_unarchived_data(&self) -> Result<bool, ReadError> {
+        let consumers = self.all()?;
+        for backup in consumers
+            .iter()
+            .filter(|consumer| matches!(consumer.id, ConsumerId::Backup(_)))
+        {
+            for partition in self.partitions.ids() {
+                let view = self.partitions.view(partition);
+                let first = match self.next_entry(backup, partition, &view)? {
+                    NextEntry::End => continue,
+                    NextEntry::Gap => return Ok(true),
+                    NextEntry::At(first) => first,
+                };
+                let range = LogKey::range(partition, first, view.applied_index.next());
+                let mut has_data = false;
+                scan(self.store.as_ref(), Family::Log, &range, |_, commit| {
+                    has_data = decode_commit(commit)?
+                        .changes
+                        .iter()
+                        .any(|change| !change.record.namespace.is_system());
+                    Ok(if has_data {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    })
+                })?;
+                if has_data {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     pub(crate) fn new(store: Arc<dyn Store>, partitions: Arc<PartitionTable>) -> Self {

@@ -93,6 +93,7 @@ fn summary(storage: &RegionStorage) -> String {
             "Pending",
             format!("{} to pack or move", HumanBytes(storage.pending_bytes)),
         ),
+        ("Reclaimable", reclaimable(storage)),
         ("Quarantine", quarantine::summary(&storage.quarantine)),
         (
             "Savings",
@@ -102,6 +103,21 @@ fn summary(storage: &RegionStorage) -> String {
     lines
         .map(|(name, value)| format!("{name:<16}{}", text::escape(&value)))
         .join("\n")
+}
+
+fn reclaimable(storage: &RegionStorage) -> String {
+    let wait = match storage.reclaimable_in_seconds.div_ceil(60).max(1) {
+        minutes @ ..120 => text::plural(minutes, "minute"),
+        minutes => text::plural(minutes.div_ceil(60), "hour"),
+    };
+    let scheduled = format!("{} within about {wait}", HumanBytes(storage.reclaimable_bytes));
+    let fragmented = format!("{} when space runs low", HumanBytes(storage.fragmented_bytes));
+    match (storage.reclaimable_bytes, storage.fragmented_bytes) {
+        (0, 0) => "none".to_owned(),
+        (_, 0) => scheduled,
+        (0, _) => fragmented,
+        _ => format!("{scheduled}, and {fragmented}"),
+    }
 }
 
 fn tiers(tiers: &[TierBytes]) -> String {
@@ -151,7 +167,7 @@ fn problems(storage: &RegionStorage) -> Vec<String> {
             let error = disk
                 .error
                 .as_deref()
-                .or((disk.state == "full").then_some("it is full: add a disk or a node"));
+                .or((disk.state == "full").then_some("it is full: delete objects, or add a disk or a node"));
             problems
                 .extend(error.map(|error| format!("{} cannot write to {}: {error}", node.node, disk.path)));
         }

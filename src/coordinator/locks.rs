@@ -79,7 +79,7 @@ impl LockClock<'_> {
         if mutation::is_on(Mutation::EndLockByLocalClock) {
             return self.clock.local_time();
         }
-        let local = self.clock.earlier_time();
+        let local = self.clock.passed_time();
         let times = self.region_times(local);
         let passed = times.iter().rev().nth(self.peers.majority().saturating_sub(1));
         passed.map_or_else(WallTime::default, |passed| local.min(*passed))
@@ -87,7 +87,7 @@ impl LockClock<'_> {
 
     /// Returns the upper median of the regions' clocks.
     fn median_time(&self) -> Result<WallTime, RegionError> {
-        let times = self.region_times(self.clock.now());
+        let times = self.region_times(self.clock.latest_time());
         if times.len() < self.peers.majority() {
             return Err(RegionError::unavailable(
                 "the default retention cannot be computed, because this node has not compared its \

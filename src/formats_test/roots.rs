@@ -87,6 +87,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<wire::messages::Message>();
     sampler.add::<wire::namespace::StoredTakeover>();
     sampler.add::<wire::packs::Survey>();
+    sampler.add::<wire::packs::ReleaseSurvey>();
+    sampler.add::<model::storage_report::Reclaimable>();
     sampler.add::<wire::raft::StoredApplied>();
     sampler.add::<wire::raft::StoredDrop>();
     sampler.add::<wire::raft::StoredEntry>();

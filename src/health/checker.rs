@@ -62,6 +62,7 @@ impl HealthChecker {
     /// Samples the node, steps the state machine and returns the result.
     pub fn check(&self) -> HealthReport {
         let now = self.clock.tick();
+        self.groups.set_full_nodes(&self.monitor.full_nodes(now));
         self.monitor.observe(self.identity.region, now, |pause_ms| {
             if let Some(pause_ms) = pause_ms {
                 for peer in self.peers.iter() {

@@ -1,7 +1,7 @@
 //! Shared health state of the region. Locks are held for at most one check and never across an
 //! await.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use parking_lot::Mutex;
@@ -24,6 +24,10 @@ const PROCESS_PAUSE_THRESHOLD_MS: u64 = 2_000;
 const NODE_REPORT_TTL_MS: u64 = 5_000;
 /// Number of state transitions retained. Covers a day of intermittent faults with little memory.
 const TRANSITION_HISTORY_MAX: usize = 256;
+
+/// Start of the health reason of a node whose data disk is full. Reports have no other field for
+/// this state, so the text is part of the protocol.
+const DISK_FULL_REASON: &str = "writes are rejected, but reads continue: disk full";
 
 /// Tracks the region's health state and its inputs.
 #[derive(Debug)]
@@ -182,6 +186,19 @@ impl HealthMonitor {
             .get(node)
             .filter(|(received_at, _)| is_recent(*received_at, now));
         report.is_some_and(|(_, health)| health.state == RegionState::Unhealthy)
+    }
+
+    /// Returns the other nodes that recently reported a full data disk.
+    pub(super) fn full_nodes(&self, now: Tick) -> BTreeSet<NodeId> {
+        let reports = self.node_reports.lock();
+        let full = reports.iter().filter(|(_, (received_at, health))| {
+            is_recent(*received_at, now)
+                && health
+                    .reasons
+                    .iter()
+                    .any(|reason| reason.starts_with(DISK_FULL_REASON))
+        });
+        full.map(|(node, _)| *node).collect()
     }
 
     /// Combines this node's report with recent reports from other nodes into the region's health.

@@ -62,7 +62,7 @@ impl Holds {
                 .first_younger_than(partition, self.clock.tick(), age)
         };
         let mut holds = vec![hold(younger_than(REGISTRATION_TIME), limit)];
-        let is_watched = self.consumers.feed_lease()? > self.clock.now();
+        let is_watched = self.consumers.feed_lease()? > self.clock.passed_time();
         holds.extend(match (is_watched, erasures.pending.load(Ordering::Relaxed) > 0) {
             (true, true) => Some(hold(younger_than(RETENTION_DURING_ERASURE), limit)),
             (true, false) => Some(hold(younger_than(Duration::MAX), limit)),
@@ -81,7 +81,8 @@ impl Holds {
             .lock()
             .first_younger_than(partition, self.clock.tick(), age_max);
         for consumer in self.consumers.all()?.iter() {
-            let is_stalled = self.clock.now().millis_since(consumer.updated_at) > ERASURE_DELAY_MS_MAX;
+            let is_stalled =
+                self.clock.passed_time().millis_since(consumer.updated_at) > ERASURE_DELAY_MS_MAX;
             if !(is_erasure_overdue && is_stalled)
                 && let NextEntry::At(from) = self.consumers.next_entry(consumer, partition, view)?
             {

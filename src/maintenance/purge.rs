@@ -100,7 +100,7 @@ impl Purger {
     /// partitioned region with a fast clock would destroy values that have not expired.
     fn expired_through(&self) -> WallTime {
         let (tick, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
-        let now = self.clock.earlier_time();
+        let now = self.clock.passed_time();
         let offsets = self
             .peers
             .iter()

@@ -3,11 +3,16 @@
 
 use std::time::Duration;
 
+use tokio::time::sleep;
+
+use crate::ports::store::StoreError;
 use crate::storage::Database;
-use crate::supervision::{Activity, Backoff, Failure, Schedule, Spec, Supervisor, external};
+use crate::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 
 /// Interval between checks for space to reclaim.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between checks while the disk is full.
+const FULL_DISK_INTERVAL: Duration = Duration::from_secs(3);
 /// Cap on the exponential backoff after failures. Retries are costly because the store may have to
 /// be reopened, which invalidates snapshots.
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
@@ -17,11 +22,27 @@ pub(crate) fn start(database: Database, supervisor: &Supervisor) {
     let schedule = Schedule::every(POLL_INTERVAL)
         .first_after(Duration::ZERO)
         .retry(Backoff::new(POLL_INTERVAL * 2, BACKOFF_MAX));
-    supervisor.spawn_periodic(Spec::new("reclaim"), schedule, database, reclaim);
+    supervisor.spawn_worker(Spec::new("reclaim"), schedule, move || {
+        Reclaimer(database.clone())
+    });
 }
 
-async fn reclaim(database: Database, _: Activity) -> Result<(), Failure> {
-    // Compactions may take minutes.
-    let reclaimed = database.run(|store| store.reclaim()).await?;
-    reclaimed.map_err(|error| external(format!("failed to reclaim disk space: {error}")))
+struct Reclaimer(Database);
+
+impl Worker for Reclaimer {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        // Compactions may take minutes.
+        let reclaimed = self.0.run(|store| store.reclaim()).await?;
+        reclaimed.map_err(|error| external(format!("failed to reclaim disk space: {error}")))?;
+        Ok(Next::Scheduled)
+    }
+
+    async fn notified(&mut self) {
+        loop {
+            sleep(FULL_DISK_INTERVAL).await;
+            if matches!(self.0.store.check_writable(0), Err(StoreError::DiskFull { .. })) {
+                return;
+            }
+        }
+    }
 }

@@ -1,28 +1,34 @@
 //! Retention: truncates log entries that are no longer needed, purges expired outcomes of writes
-//! with an idempotency key, and trims the conflict log to its limits.
+//! with an idempotency key, and trims the conflict log to its limits. Also stores the steady time,
+//! by which all retention periods end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::maintenance::conflict_log::ConflictLogTrimmer;
 use crate::maintenance::error::ScanError;
 use crate::maintenance::holds::Holds;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::PartitionId;
 use crate::model::replication::retention::{
     LogTruncation, TruncationPlanner, excess_bytes, truncation_bytes_min,
 };
+use crate::model::steady_time::{CHECKPOINT_INTERVAL, STEP_MAX};
 use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use crate::ports::clock::ClusterClock;
+use crate::ports::store::{Durability, Family, WriteSet};
 use crate::storage::Database;
 use crate::storage::partition::{ReadError, expired_outcomes, marks_from};
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
+use crate::wire::keys::meta;
 
 /// Interval between retention passes.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -53,6 +59,8 @@ impl Retention {
         supervisor.spawn_worker(Spec::new("retention"), schedule, move || RetentionWorker {
             retention: Arc::clone(&retention),
             pass: 0,
+            next_checkpoint: Instant::now(),
+            was_time_uncertain: false,
             conflict_log: conflict_log.clone(),
             was_over_limit: false,
             truncated: Arc::clone(&truncated),
@@ -61,7 +69,7 @@ impl Retention {
 
     /// Finds a batch of expired idempotency records, which the partition purges when it is idle.
     fn plan_purge(&self, partition: PartitionId) -> Plan {
-        let (store, now) = (self.database.store.as_ref(), self.clock.earlier_time());
+        let (store, now) = (self.database.store.as_ref(), self.clock.passed_time());
         let expired = expired_outcomes(store, partition, now, self.idempotency_retention)?;
         Ok((!expired.is_empty()).then_some(Maintenance::PurgeOutcomes(expired)))
     }
@@ -113,6 +121,8 @@ impl Retention {
 struct RetentionWorker {
     retention: Arc<Retention>,
     pass: u32,
+    next_checkpoint: Instant,
+    was_time_uncertain: bool,
     conflict_log: ConflictLogTrimmer,
     was_over_limit: bool,
     /// Local changes that were truncated from each partition's log before all peers acknowledged
@@ -122,6 +132,7 @@ struct RetentionWorker {
 
 impl Worker for RetentionWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        self.store_steady_time();
         self.log_limit_transition();
         self.retention.holds.sample();
         let pass = self.pass;
@@ -132,10 +143,7 @@ impl Worker for RetentionWorker {
         let purged = self
             .maintain("the idempotency records", Retention::plan_purge)
             .await;
-        let expired = self
-            .conflict_log
-            .expire(self.retention.clock.earlier_time())
-            .await;
+        let expired = self.conflict_log.expire(self.retention.clock.passed_time()).await;
         let trimmed = self.conflict_log.trim_if_due().await.and(expired);
         activity.set_retry_pending(self.conflict_log.has_failed);
         truncated.and(purged).and(trimmed).map(|()| Next::Scheduled)
@@ -143,6 +151,39 @@ impl Worker for RetentionWorker {
 }
 
 impl RetentionWorker {
+    /// Stores the steady time if that is due, and logs when it starts to differ from the clock.
+    fn store_steady_time(&mut self) {
+        let Retention {
+            clock,
+            database,
+            peers,
+            ..
+        } = &*self.retention;
+        if Instant::now() < self.next_checkpoint || peers.levels.active() < FeatureLevel::V3 {
+            return;
+        }
+        self.next_checkpoint = Instant::now() + CHECKPOINT_INTERVAL;
+        let mut set = WriteSet::new();
+        set.put(
+            Family::Meta,
+            &meta::steady_time(),
+            &meta::encode_steady_time(clock.checkpoint()),
+        );
+        set.mark_urgent();
+        // A lost checkpoint only delays expirations after the next restart.
+        drop(database.submit(set, Durability::Deferred));
+        let is_uncertain = clock.uncertainty() > STEP_MAX;
+        if is_uncertain && !self.was_time_uncertain {
+            let seconds = clock.uncertainty().as_secs();
+            tracing::warn!(
+                seconds,
+                "the clock has jumped or the node was stopped, and no other node confirms the time: \
+                 expired data is kept longer; check the clock"
+            );
+        }
+        self.was_time_uncertain = is_uncertain;
+    }
+
     /// Runs `plan` for every partition on the blocking pool, and sends each partition its
     /// operation. Returns the last error, which names `subject` as the scanned data.
     async fn maintain(

@@ -63,6 +63,7 @@ pub mod search;
 pub mod session;
 pub mod sse;
 pub mod stability;
+pub mod steady_time;
 pub mod storage_class;
 pub mod storage_report;
 pub mod striping;

@@ -87,6 +87,31 @@ impl Evidence {
     }
 }
 
+/// The record that a committed change has removed a reference to a chunk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Release {
+    /// Time since the change was first observed.
+    pub age_ms: u64,
+    /// Whether an object version was deleted. Completing an upload also releases its parts' chunks.
+    pub is_deleted: bool,
+}
+
+impl Release {
+    #[must_use]
+    pub fn age(self) -> Duration {
+        Duration::from_millis(self.age_ms)
+    }
+
+    /// Combines the records of two nodes.
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        Self {
+            age_ms: self.age_ms.min(other.age_ms),
+            is_deleted: self.is_deleted || other.is_deleted,
+        }
+    }
+}
+
 /// A number of items, and their size as far as it is known.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Amount {

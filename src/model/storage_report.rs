@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +36,48 @@ pub struct DiskReport {
     pub available_bytes: u64,
     /// The cause of the state `ReadOnly` or `Failed`, with advice.
     pub error: Option<String>,
+}
+
+/// Returns whether all usable disks of a node are nearly full. Deleted data then loses its grace
+/// period (decision 0100).
+#[must_use]
+pub fn is_low_on_space(disks: &[DiskReport]) -> bool {
+    /// Leaves time to reclaim space before uploads reach the disk reserve.
+    const FREE_PERCENT_MIN: u64 = 5;
+    let is_low = disks.iter().filter_map(|disk| match disk.state {
+        DiskState::Full => Some(true),
+        DiskState::Healthy => Some(disk.available_bytes < disk.total_bytes / 100 * FREE_PERCENT_MIN),
+        _ => None,
+    });
+    is_low.min().unwrap_or(false)
+}
+
+/// The space that deleted object data still takes, including redundancy.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reclaimable {
+    /// Size of the data that is waiting for the end of its grace period.
+    pub bytes: u64,
+    /// Estimated time until the last of that data is removed.
+    pub wait_seconds: u64,
+    /// Garbage in files that are mostly live, which are rewritten only when space is low.
+    pub fragmented_bytes: u64,
+}
+
+impl Reclaimable {
+    /// Counts data that will be removed after `wait`.
+    pub fn schedule(&mut self, bytes: u64, wait: Duration) {
+        self.merge(Self {
+            bytes,
+            wait_seconds: wait.as_secs(),
+            fragmented_bytes: 0,
+        });
+    }
+
+    pub fn merge(&mut self, other: Self) {
+        self.bytes = self.bytes.saturating_add(other.bytes);
+        self.wait_seconds = self.wait_seconds.max(other.wait_seconds);
+        self.fragmented_bytes = self.fragmented_bytes.saturating_add(other.fragmented_bytes);
+    }
 }
 
 /// Sizes of the data in one tier, in bytes.

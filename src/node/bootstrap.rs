@@ -80,6 +80,10 @@ pub(super) async fn join_region(
         Arc::clone(&ports.clock),
         cluster.clock.max_clock_drift,
     ));
+    let checkpoint = ports.store.get(Family::Meta, &meta::steady_time())?;
+    if let Some(checkpoint) = checkpoint.and_then(|bytes| meta::decode_steady_time(&bytes).ok()) {
+        cluster_clock.resume(checkpoint);
+    }
     let regions = load_regions(cluster, identity, ports, &cluster_clock).await?;
     let local = introduction(identity, ports);
     let (boot_id, member) = (local.boot_id, local.member());
@@ -270,10 +274,11 @@ async fn convert_to_multi_node(identity: &Identity, ports: &NodePorts) -> Result
 }
 
 /// Returns whether the store contains anything besides the node identity, bootstrap state, region
-/// list, fenced nodes and resync markers.
+/// list, fenced nodes, steady time and resync markers.
 fn holds_data(store: &dyn Store) -> Result<bool, StartError> {
     let (bootstrap, regions, fenced) = (meta::bootstrap(), meta::region_list(), meta::fenced());
-    let node_keys = [IDENTITY_KEY, &bootstrap[..], &regions[..], &fenced[..]];
+    let time = meta::steady_time();
+    let node_keys = [IDENTITY_KEY, &time[..], &bootstrap[..], &regions[..], &fenced[..]];
     let node_keys = BTreeSet::from(node_keys.map(|key| (Family::Meta, key)));
     let mut found = false;
     for family in Family::ALL {

@@ -33,7 +33,9 @@ use crate::node::durability_metrics::render_durability;
 use crate::node::encryption::render_encryption;
 use crate::node::erasure_metrics::render_erasures;
 use crate::node::metrics_page::{Page, label};
-use crate::node::object_metrics::{render_disks, render_objects, render_packs, render_quarantine};
+use crate::node::object_metrics::{
+    render_disks, render_objects, render_packs, render_quarantine, render_reclaimable,
+};
 use crate::node::request_metrics::RequestTable;
 use crate::node::wiring::handles::Handles;
 use crate::node::worker_metrics::render_workers;
@@ -149,6 +151,7 @@ impl NodeMetrics {
         );
         render_packs(&mut page, &handles.storage_stats.tally.lock());
         render_quarantine(&mut page, &handles.storage_stats.sweeps.report());
+        render_reclaimable(&mut page, handles.storage_stats.reclaimable());
         render_disks(&mut page, &handles.shards.disks());
         render_objects(
             &mut page,
@@ -500,6 +503,8 @@ fn render_partitions(page: &mut Page, partitions: &PartitionTable, clock: &Clust
     let ahead = max_hlc.wall().as_micros().saturating_sub(now);
     page.help("Time by which the highest HLC timestamp is ahead of this node's clock")
         .gauge("hlc_ahead_seconds", ahead as f64 / 1e6);
+    page.help("Time by which the removal of expired data is delayed because the clock is unconfirmed")
+        .gauge("clock_uncertainty_seconds", clock.uncertainty().as_secs());
 }
 
 fn render_purge(page: &mut Page, partitions: &PartitionTable, peers: &PeerRegions) {

@@ -78,6 +78,8 @@ mod search_test;
 mod secondaries_test;
 mod servers;
 #[cfg(test)]
+mod space_test;
+#[cfg(test)]
 mod stale_state_test;
 mod start;
 mod start_error;

@@ -2,7 +2,7 @@
 
 use crate::model::lifecycle::ExpiredKind;
 use crate::model::quarantine::{QuarantineReport, UnknownKind};
-use crate::model::storage_report::{DiskReport, StorageTally, TierUsage};
+use crate::model::storage_report::{DiskReport, Reclaimable, StorageTally, TierUsage};
 use crate::model::tick::Tick;
 use crate::node::metrics_page::{Page, label};
 use crate::storage::NodeChunks;
@@ -17,7 +17,7 @@ pub(super) fn render_objects(page: &mut Page, chunks: &NodeChunks, counters: &No
     page.help("Disk space used by chunks, including removed chunks that are not yet reclaimed")
         .gauge("chunks_disk_bytes", stored.disk_bytes);
     page.help(
-        "Unreferenced chunks removed before the end of the grace period because of a quota or an erasure",
+        "Unreferenced chunks removed before the end of the grace period because of a quota, an erasure or low space",
     )
     .counter("chunks_swept", chunks.sweeps.removed.get());
     let missing = chunks.backlog();
@@ -98,6 +98,15 @@ pub(super) fn render_quarantine(page: &mut Page, report: &QuarantineReport) {
     );
     page.help("Packs and shards that were missing from the catalog, and that this node has adopted")
         .counter("storage_adoptions", report.adopted);
+}
+
+pub(super) fn render_reclaimable(page: &mut Page, reclaimable: Reclaimable) {
+    page.help("Space of deleted object data that is waiting for the end of its grace period")
+        .gauge("storage_reclaimable_bytes", reclaimable.bytes);
+    page.help("Estimated time until all reclaimable data is removed")
+        .gauge("storage_reclaimable_wait_seconds", reclaimable.wait_seconds);
+    page.help("Space of deleted object data in files that are rewritten only when space is low")
+        .gauge("storage_fragmented_bytes", reclaimable.fragmented_bytes);
 }
 
 pub(super) fn render_disks(page: &mut Page, disks: &[DiskReport]) {

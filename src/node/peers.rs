@@ -61,6 +61,7 @@ pub(super) async fn load_regions(
     }
     if stored.as_ref() != Some(&list) {
         let mut set = WriteSet::new();
+        set.mark_admitted();
         set.put(Family::Meta, &meta::region_list(), &encode_region_list(&list));
         commit(ports.committer.as_ref(), set, Durability::Synced).await?;
     }

@@ -21,12 +21,12 @@ use std::time::Duration;
 use crate::model::digest::{Digest, RowHasher};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{LogIndex, PartitionCount, PartitionId};
+use crate::model::limits::GC_PASSES_PER_GRACE_PERIOD;
 use crate::model::partition::PartitionState;
 use crate::model::placement::CopyId;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::rows::{Row, Summary, TombstoneTally, chunks_of};
 use crate::model::usage::{Growth, NamespaceUsage, UsageChanges};
-use crate::objects::GC_PASSES_PER_GRACE_PERIOD;
 use crate::ports::clock::{Clock as _, SystemClock};
 use crate::ports::store::{Family, Store, StoreError};
 use crate::storage::partition::{

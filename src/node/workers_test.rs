@@ -90,6 +90,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("objects/pull", Worker, false, Nothing),
     ("objects/gc", Worker, false, Nothing),
     ("objects/sweeps", Task, false, Nothing),
+    ("objects/space", Worker, false, Nothing),
     ("objects/lifecycle", Worker, false, Nothing),
     ("objects/orphaned-uploads", Worker, false, Nothing),
     ("objects/scrubber", Worker, false, Nothing),

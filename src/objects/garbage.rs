@@ -13,16 +13,13 @@ use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::model::quarantine::{Amount, UnknownKind};
 use crate::objects::failure::chunk_failure;
-use crate::objects::steady_clock::SteadyClock;
 use crate::ports::chunks::ChunkError;
+use crate::ports::clock::ClusterClock;
 use crate::storage::{Garbage, NodeChunks};
 use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 
-/// Number of garbage collection passes per grace period. An unreferenced chunk is removed within
-/// two passes after its grace period ends. A pass takes a few microseconds per chunk.
-pub(crate) const GC_PASSES_PER_GRACE_PERIOD: u32 = 8;
 /// Maximum delay before the first pass, so that a node that restarts frequently still collects
 /// garbage.
 const FIRST_PASS_DELAY_MAX: Duration = Duration::from_secs(300);
@@ -32,7 +29,7 @@ pub(crate) struct GarbageCollector {
     pub(crate) identity: NodeIdentity,
     /// Retention time of unreferenced chunks.
     pub(crate) grace: Duration,
-    pub(crate) clock: SteadyClock,
+    pub(crate) clock: Arc<ClusterClock>,
     pub(crate) chunks: Arc<NodeChunks>,
     pub(crate) replicator: Arc<ChunkReplicator>,
     pub(crate) groups: Arc<GroupTable>,
@@ -41,7 +38,7 @@ pub(crate) struct GarbageCollector {
 
 impl GarbageCollector {
     pub(crate) fn start(self, supervisor: &Supervisor) {
-        let interval = self.grace / GC_PASSES_PER_GRACE_PERIOD;
+        let interval = self.grace / limits::GC_PASSES_PER_GRACE_PERIOD;
         let schedule = Schedule::every(interval).first_after(interval.min(FIRST_PASS_DELAY_MAX));
         supervisor.spawn_periodic(Spec::new("gc"), schedule, Arc::new(self), Self::run);
     }
@@ -53,7 +50,7 @@ impl GarbageCollector {
             return Ok(());
         }
         let on_progress = |done, total| activity.set_progress(done, Some(total));
-        let collecting = self.collect_once(self.clock.now(), on_progress);
+        let collecting = self.collect_once(self.clock.latest_time(), on_progress);
         let removed = collecting.await.map_err(chunk_failure)?;
         if removed > 0 {
             tracing::info!(region = %self.identity.region, removed, "removed unreferenced chunks");
@@ -97,13 +94,16 @@ impl GarbageCollector {
         now: WallTime,
         on_progress: impl Fn(u64, u64),
     ) -> Result<u64, ChunkError> {
+        let pass_started = Instant::now();
+        let uncertainty = self.clock.uncertainty();
         let total = self.chunks.stored().usage().chunks;
         let (mut scanned, mut removed, mut after) = (0, 0, None);
         let mut quarantined = Amount::default();
         loop {
             on_progress(scanned, total);
             let started_at = Instant::now();
-            let grace = self.consumers.extend_for_backups(self.grace, now);
+            let now = now.plus(pass_started.elapsed());
+            let grace = self.grace.max(self.consumers.backup_delay(now)) + uncertainty;
             let (mut garbage, next) = self.chunks.unreferenced_after(after, grace, now).await?;
             quarantined += self.exclude_quarantined(&mut garbage).await?;
             if !garbage.is_empty() {

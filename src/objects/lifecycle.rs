@@ -51,6 +51,8 @@ struct Walk {
     previous: Option<VersionScanState>,
     /// Expiration counts, in the order of [`ExpiredKind::ALL`].
     expired_counts: [u64; ExpiredKind::ALL.len()],
+    /// The last failure for a single object or upload, which does not end the scan.
+    error: Option<RegionError>,
 }
 
 impl Walk {
@@ -60,6 +62,7 @@ impl Walk {
             is_at_objects: false,
             after: None,
             previous: None,
+            error: None,
             expired_counts: Default::default(),
         }
     }
@@ -116,7 +119,7 @@ impl Lifecycle {
     pub(super) async fn expire(&self, buckets: Vec<Namespace>, activity: &Activity) -> Result<(), Failure> {
         // Use the earlier estimate of the current time, so that a wrong clock can only delay
         // expiration.
-        let now = self.clock.earlier_time();
+        let now = self.clock.passed_time();
         let on_progress = |done, total| activity.set_progress(done, Some(total));
         self.expire_at(buckets, now, on_progress).await
     }
@@ -224,7 +227,7 @@ impl Lifecycle {
         let has_more = page.next.is_some() || (!walk.is_at_objects && is_home && prefix.is_some());
         walk.is_at_objects |= page.next.is_none();
         walk.after = page.next;
-        Ok(has_more)
+        walk.error.take_if(|_| !has_more).map_or(Ok(has_more), Err)
     }
 
     /// Expires a version, or else transitions it. A locked version, for example, is not expired.
@@ -295,9 +298,16 @@ impl Lifecycle {
         }
         let mut expiring = stream::iter(expiring).buffer_unordered(limits::CONCURRENT_EXPIRATIONS_MAX);
         while let Some(expired) = expiring.next().await {
-            if let Some(expired) = expired? {
-                walk.expired_counts[expired as usize] += 1;
-                self.counters.lifecycle_expirations[expired as usize].increment();
+            match expired {
+                Ok(None) => {}
+                Ok(Some(expired)) => {
+                    walk.expired_counts[expired as usize] += 1;
+                    self.counters.lifecycle_expirations[expired as usize].increment();
+                }
+                Err(error @ (RegionError::Internal(_) | RegionError::Unavailable { .. })) => {
+                    walk.error = Some(error)
+                }
+                Err(error) => return Err(error),
             }
         }
         Ok(())

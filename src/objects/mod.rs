@@ -29,13 +29,12 @@ mod replicas;
 mod reservation;
 mod scrubber;
 mod service;
-mod steady_clock;
 mod sweep;
 mod upload;
 
 pub(crate) use expirer::Expirer;
 pub(crate) use frames::Sealer;
-pub(crate) use garbage::{GC_PASSES_PER_GRACE_PERIOD, GarbageCollector};
+pub(crate) use garbage::GarbageCollector;
 pub(crate) use lifecycle::Lifecycle;
 pub(crate) use missing::{MissingObject, MissingObjects, ScanPosition};
 pub(crate) use orphaned_uploads::OrphanedUploads;
@@ -45,7 +44,6 @@ pub(crate) use replicas::ChunkReplicas;
 pub(crate) use reservation::{Destination, Reservations, UploadKind};
 pub(crate) use scrubber::ChunkScrubber;
 pub(crate) use service::Objects;
-pub(crate) use steady_clock::SteadyClock;
 pub(crate) use sweep::Sweeper;
 pub(crate) use upload::{StoreFailure, Stored, Uploader};
 

@@ -255,15 +255,15 @@ impl Objects {
         request: Request,
         admission: &Admission,
     ) -> Result<QueryResult, RegionError> {
-        match self.sweepable_version(&request) {
+        match Self::sweepable_version(&request) {
             Some((key, version)) => Box::pin(self.write_sweepable(request, &key, &version, admission)).await,
             None => self.records.execute(request, admission).await,
         }
     }
 
-    /// Returns the object version or upload part that a request writes, if its chunks are subject
-    /// to a quota or an erasure. Sweeps can remove such chunks before the grace period ends.
-    fn sweepable_version(&self, request: &Request) -> Option<(Key, Arc<ObjectVersion>)> {
+    /// Returns the object version or upload part that a request writes, if it has chunks. Sweeps can
+    /// remove chunks before the grace period ends.
+    fn sweepable_version(request: &Request) -> Option<(Key, Arc<ObjectVersion>)> {
         let Action::Write(transaction) = &request.action else {
             return None;
         };
@@ -273,21 +273,15 @@ impl Objects {
                 Operation::UpdateUpload { set, .. } => &set.first()?.1,
                 _ => return None,
             };
-            let is_erasing = self.chunks.sweeps.is_erasing();
-            let is_sweepable = |id: &ChunkId| is_erasing || self.quotas.chunk_budget(id.owner()).is_some();
-            version
-                .chunks()
-                .iter()
-                .any(is_sweepable)
-                .then(|| (write.key.clone(), Arc::clone(version)))
+            (!version.chunks().is_empty()).then(|| (write.key.clone(), Arc::clone(version)))
         })
     }
 
     /// Writes an object or upload row whose chunks may be garbage-collected before the grace period
     /// ends (decision 0049).
     ///
-    /// A node that cannot reach this node ignores this node's chunk pins when it sweeps. This
-    /// function therefore checks twice that a majority of replicas has the chunks. The check before
+    /// A sweep for a quota or an erasure ignores the chunk pins of unreachable nodes. In those cases,
+    /// this function checks twice that a majority of replicas has the chunks. The check before
     /// the write avoids writing a row whose data is gone. The check after the write ensures that
     /// such a row is never acknowledged.
     async fn write_sweepable(
@@ -298,9 +292,13 @@ impl Objects {
         admission: &Admission,
     ) -> Result<QueryResult, RegionError> {
         let partition = self.partition(&request.namespace, key);
-        self.replicas
-            .restore_majority(partition, version, admission)
-            .await?;
+        let has_quota = |id: &ChunkId| self.quotas.chunk_budget(id.owner()).is_some();
+        let verifies = self.chunks.sweeps.is_erasing() || version.chunks().iter().any(has_quota);
+        if verifies {
+            self.replicas
+                .restore_majority(partition, version, admission)
+                .await?;
+        }
         let home = self.namespaces.get(&request.namespace).home_region;
         let regions = [Some(self.identity.region), request.region, home];
         let primaries = self.records.peers.primaries_for(self.identity.region);
@@ -321,7 +319,7 @@ impl Objects {
         if !result.as_ref().is_err_and(may_still_commit) {
             pending.chunks.clear();
         }
-        if matches!(&result, Ok(QueryResult::Written(written)) if written.outcome.is_ok()) {
+        if verifies && matches!(&result, Ok(QueryResult::Written(written)) if written.outcome.is_ok()) {
             let restored = self
                 .replicas
                 .restore_majority(partition, version, admission)

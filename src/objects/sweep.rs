@@ -1,4 +1,5 @@
-//! Sweeps: early garbage collection for a namespace or tenant whose chunks exceed its chunk budget.
+//! Sweeps: early garbage collection for a namespace or tenant whose chunks exceed its chunk budget,
+//! for an erasure, or on a node that is low on disk space.
 //!
 //! A sweep removes unreferenced chunks without waiting for the grace period. To stay safe, it first
 //! checks with the other nodes that the chunks are not in use (decision 0049).
@@ -16,16 +17,18 @@ use crate::catalog::quotas::Quotas;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::coordinator::writer::Writer;
 use crate::model::chunk::{ChunkId, ChunkOwner};
-use crate::model::hlc::WallTime;
-use crate::objects::steady_clock::SteadyClock;
+use crate::model::limits;
+use crate::packs::PackRegion;
 use crate::ports::chunks::ChunkError;
+use crate::ports::clock::ClusterClock;
 use crate::storage::{Garbage, NodeChunks};
-use crate::supervision::{Activity, Failure, Spec, Supervisor, Throttle, external};
+use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external};
 
-/// Minimum time that a chunk must be unreferenced before a sweep removes it. The delay gives a
-/// reader that has just looked up the object time to pin the chunk. Writes are safe regardless of
-/// this delay.
-const UNREFERENCED_MIN: Duration = Duration::from_secs(1);
+const UNREFERENCED_MIN: Duration = Duration::from_millis(limits::UNREFERENCED_MS_MIN);
+/// Interval between checks for low disk space.
+const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+/// Limits the scans of a node that stays low on space to a fifth of the time.
+const SPACE_THROTTLE: Throttle = Throttle::new(4);
 /// Minimum pause before each garbage collection sweep over the chunks of a namespace or tenant.
 const PAUSE: Duration = Duration::from_millis(250);
 /// Segment files are compacted once their dead space has grown by this many bytes.
@@ -39,22 +42,70 @@ const TRACKED_CHUNKS_MAX: usize = 65_536;
 enum Cause {
     Budget,
     Erasure,
+    LowSpace,
 }
 
 /// Keeps the chunks of each namespace or tenant within its chunk budget.
 pub(crate) struct Sweeper {
-    pub(crate) clock: SteadyClock,
+    pub(crate) clock: Arc<ClusterClock>,
     pub(crate) chunks: Arc<NodeChunks>,
     pub(crate) replicator: Arc<ChunkReplicator>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) writer: Arc<Writer>,
-    /// Held exclusively by an erasure, because two sweeps must not share a candidate.
+    pub(crate) region: Arc<PackRegion>,
+    /// Shared only by budget sweeps, because two sweeps must not share a candidate.
     pub(crate) running: RwLock<()>,
 }
 
 impl Sweeper {
     pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
-        supervisor.spawn_task(Spec::new("sweeps"), self, Self::run);
+        supervisor.spawn_task(Spec::new("sweeps"), Arc::clone(&self), Self::run);
+        let create = move || SpaceWorker(Arc::clone(&self));
+        supervisor.spawn_worker(Spec::new("space"), Schedule::every(SPACE_INTERVAL), create);
+    }
+
+    /// Sweeps all owners and compacts the segments. Returns whether space was freed.
+    async fn free_space(&self, activity: &Activity) -> Result<bool, Failure> {
+        let owners = self.owners().await?;
+        let mut result = Ok(());
+        for (done, owner) in (1..).zip(&owners) {
+            let _exclusive = self.running.write().await;
+            result = result.and(self.sweep(*owner, Cause::LowSpace).await);
+            activity.set_progress(done, Some(owners.len() as u64));
+        }
+        let stored = self.chunks.stored();
+        let has_freed = stored.compact_tightly().await? > 0;
+        while has_freed && stored.compact().await? > 0 {}
+        result.map(|()| has_freed)
+    }
+
+    /// Removes the chunks from `ids` that a lost manifest may list. An erasure keeps those chunks.
+    async fn exclude_possibly_listed(
+        &self,
+        ids: &mut Vec<ChunkId>,
+        owner: ChunkOwner,
+    ) -> Result<(), ChunkError> {
+        if !ids.is_empty()
+            && self
+                .chunks
+                .missing_manifests()
+                .await?
+                .lost_owners
+                .contains(&owner)
+        {
+            let mut releases = self
+                .chunks
+                .releases(ids.clone(), self.clock.latest_time())
+                .await?
+                .into_iter();
+            ids.retain(|_| {
+                releases
+                    .next()
+                    .flatten()
+                    .is_some_and(|release| release.is_deleted)
+            });
+        }
+        Ok(())
     }
 
     /// Handles requests for garbage collection sweeps forever. Chunk owners are swept concurrently,
@@ -101,7 +152,7 @@ impl Sweeper {
             let round = async {
                 if is_forced || is_over() {
                     let _shared = self.running.read().await;
-                    self.sweep(owner, self.clock.now(), Cause::Budget).await?;
+                    self.sweep(owner, Cause::Budget).await?;
                 }
                 Ok::<_, Failure>(self.compact_if_due(dead_bytes).await?)
             };
@@ -141,14 +192,16 @@ impl Sweeper {
         let mut found = BTreeSet::new();
         for &owner in owners {
             let exclusive = self.running.write().await;
-            self.sweep(owner, self.clock.now(), Cause::Erasure).await?;
+            self.sweep(owner, Cause::Erasure).await?;
             drop(exclusive);
             let mut after = Some(ChunkId::lower_bound(owner));
             while after.is_some_and(|after| after.owner() == owner) && found.len() < TRACKED_CHUNKS_MAX {
                 let mut page = self.chunks.stored().list(after).await?;
                 let is_tracked = |id: &ChunkId| remaining.as_ref().is_none_or(|ids| ids.contains(id));
                 page.ids.retain(|id| id.owner() == owner && is_tracked(id));
-                found.extend(self.replicator.unreferenced_in_region(page.ids).await?);
+                let mut unreferenced = self.replicator.unreferenced_in_region(page.ids).await?;
+                self.exclude_possibly_listed(&mut unreferenced, owner).await?;
+                found.extend(unreferenced);
                 after = page.next;
             }
         }
@@ -160,13 +213,17 @@ impl Sweeper {
 
     /// Scans all chunks of `owner` once and removes the chunks that are unreferenced and not in
     /// use.
-    async fn sweep(&self, owner: ChunkOwner, now: WallTime, cause: Cause) -> Result<(), Failure> {
+    async fn sweep(&self, owner: ChunkOwner, cause: Cause) -> Result<(), Failure> {
         let chunks = &self.chunks;
         let mut after = Some(ChunkId::lower_bound(owner));
         while after.is_some_and(|after| after.owner() == owner) {
-            let (mut garbage, next) = chunks
-                .garbage_of_owner(after, owner, UNREFERENCED_MIN, now)
-                .await?;
+            let now = self.clock.latest_time();
+            let grace = match cause {
+                Cause::LowSpace => UNREFERENCED_MIN.max(self.region.consumers.backup_delay(now)),
+                Cause::Budget | Cause::Erasure => UNREFERENCED_MIN,
+            };
+            let (mut garbage, next) = chunks.garbage_of_owner(after, owner, grace, now).await?;
+            garbage.retain(|chunk| !chunk.may_be_listed);
             if cause != Cause::Erasure {
                 chunks.retain_sweepable(&mut garbage).await?;
             }
@@ -186,6 +243,7 @@ impl Sweeper {
             .chunks
             .sweeps
             .watch(garbage.iter().map(|chunk| chunk.id).collect());
+        let reached_all = self.region.reaches_all_members();
         // An earlier upload either still pins the chunk, or has already submitted its write.
         let in_use = self.replicator.in_use_in_region(candidates.ids()).await?;
         garbage.retain(|chunk| !in_use.contains(&chunk.id));
@@ -199,7 +257,14 @@ impl Sweeper {
         // After this barrier, the rows of those submitted writes are on this node, and `remove`
         // skips the chunks that they reference.
         self.writer.settle_writes().await?;
-        let removed = self.chunks.remove(garbage, Duration::ZERO).await?;
+        // Only under a quota or an erasure does an upload verify its chunks. Otherwise, an upload on
+        // an unreachable node relies on the grace period since it stored them.
+        let idle = if cause == Cause::LowSpace && !(reached_all && self.region.reaches_all_members()) {
+            self.region.objects.garbage_grace
+        } else {
+            Duration::ZERO
+        };
+        let removed = self.chunks.remove(garbage, idle).await?;
         self.chunks.sweeps.removed.add(removed);
         Ok(())
     }
@@ -217,5 +282,20 @@ impl Sweeper {
             *baseline = dead_bytes;
         }
         Ok(())
+    }
+}
+
+/// Frees the space of deleted objects while this node is low on space.
+struct SpaceWorker(Arc<Sweeper>);
+
+impl Worker for SpaceWorker {
+    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        let started = Instant::now();
+        if !self.0.region.is_low_on_space()
+            || Box::pin(self.0.free_space(activity)).await.map_err(external)?
+        {
+            return Ok(Next::Scheduled);
+        }
+        Ok(Next::After(SPACE_INTERVAL.max(SPACE_THROTTLE.delay(started))))
     }
 }

@@ -8,19 +8,20 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::catalog::consumers::ConsumerCatalog;
 use crate::model::chunk::{ChunkId, ChunkOwner};
 use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
+use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::pack::{Contents, Extent, Pack, PackChange, PackId, PackState, Stripe};
-use crate::model::quarantine::{Amount, UnknownKind};
+use crate::model::quarantine::{Amount, Release, UnknownKind};
 use crate::model::storage_class::{Demand, Tier};
-use crate::model::storage_report::TierUsage;
+use crate::model::storage_report::{Reclaimable, StorageReport, TierUsage, is_low_on_space};
 use crate::packs::layout::RegionLayout;
 use crate::packs::orphans::Orphans;
 use crate::packs::region::{TIMEOUT, unavailable};
+use crate::packs::survey::{self, Finding};
 use crate::packs::writer::{PackQueue, PackWriter, Queued};
 use crate::packs::{next_scan, sweeper};
 use crate::ports::clock::Clock as _;
@@ -29,6 +30,12 @@ use crate::supervision::{Activity, Failure, Next, Worker, external};
 /// Time without progress after which an erasure also rewrites the packs of other custodians.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 
+/// Interval between scans while a node is low on space.
+const URGENT_INTERVAL: Duration = Duration::from_secs(2);
+/// Grace period while a node is low on space. Outlasts a copy of the deleted object that has timed
+/// out, but may still commit.
+const URGENT_GRACE: Duration = Duration::from_millis(2 * limits::REQUEST_TIMEOUT_MS_DEFAULT);
+
 /// A pack, and the region's demand for its chunks.
 struct Inspection {
     pack: Pack,
@@ -36,11 +43,27 @@ struct Inspection {
     stored_bytes: u64,
     /// The chunks for which this pack is the indexed location.
     chunks: Vec<(ChunkId, Extent, Demand)>,
+    /// The size of each chunk in `chunks` that no node uses, and the time since its release if known.
+    garbage: Vec<(u64, Option<Duration>)>,
     /// Owners of the chunks that no node uses, whether or not they are indexed.
     garbage_owners: BTreeSet<ChunkOwner>,
 }
 
 impl Inspection {
+    fn physical_bytes(&self) -> u64 {
+        self.pack
+            .stripe
+            .as_ref()
+            .map_or(self.stored_bytes, Stripe::physical_bytes)
+    }
+
+    /// Returns the time since the last release, or `None` if some garbage has no release record.
+    fn garbage_age(&self) -> Option<Duration> {
+        self.garbage
+            .iter()
+            .try_fold(Duration::MAX, |youngest, (_, age)| Some(youngest.min((*age)?)))
+    }
+
     fn live(&self) -> impl Iterator<Item = &(ChunkId, Extent, Demand)> + Clone {
         self.chunks.iter().filter(|(_, _, demand)| is_live(demand))
     }
@@ -59,6 +82,27 @@ struct Scan {
     moving_bytes: u64,
     lost: u64,
     has_worked: bool,
+    reclaimable: Reclaimable,
+    /// The nodes that are low on space.
+    low_nodes: BTreeSet<NodeId>,
+}
+
+impl Scan {
+    /// Returns whether a pack has a shard on a node that is low on space.
+    fn is_urgent(&self, pack: &Pack) -> bool {
+        pack.shards()
+            .iter()
+            .any(|shard| self.low_nodes.contains(&shard.node))
+    }
+}
+
+fn low_nodes(reports: &[(NodeId, Option<StorageReport>)]) -> BTreeSet<NodeId> {
+    let low = reports.iter().filter(|(_, report)| {
+        report
+            .as_ref()
+            .is_some_and(|report| is_low_on_space(&report.disks))
+    });
+    low.map(|(node, _)| *node).collect()
 }
 
 /// The progress of one erasure on this node.
@@ -79,7 +123,6 @@ pub(crate) struct ErasureProgress {
 #[derive(Clone)]
 pub(crate) struct Compactor {
     pub(super) writer: Arc<PackWriter>,
-    pub(super) consumers: Arc<ConsumerCatalog>,
     /// The owners of each erasure that is rewriting packs on this node.
     pub(super) erasing: Arc<Mutex<Vec<Weak<BTreeSet<ChunkOwner>>>>>,
 }
@@ -100,27 +143,41 @@ impl Compactor {
         for pack in packs {
             listed.push((self.contents(pack.id).await?, pack));
         }
+        self.inspect_listed(listed).await
+    }
+
+    /// Like [`Self::inspect`], given the result of [`Self::contents`] for each pack.
+    async fn inspect_listed(
+        &self,
+        listed: Vec<((Contents, Contents), Pack)>,
+    ) -> Result<Vec<Inspection>, RegionError> {
         let ids: Vec<ChunkId> = listed
             .iter()
             .flat_map(|((all, _), _)| all)
             .map(|(id, _)| *id)
             .collect();
-        let mut demands = self.writer.region.survey(&ids, false).await?.into_iter();
+        let mut findings = survey::run(&self.writer.region, &ids, false).await?.into_iter();
         let inspections = listed.into_iter().map(|((all, indexed), pack)| {
             let mut indexed = indexed.into_iter().peekable();
             let mut inspection = Inspection {
                 pack,
                 stored_bytes: all.iter().map(|(_, extent)| u64::from(extent.stored_len)).sum(),
                 chunks: Vec::new(),
+                garbage: Vec::new(),
                 garbage_owners: BTreeSet::new(),
             };
-            for ((id, extent), demand) in all.into_iter().zip(&mut demands) {
+            for ((id, extent), Finding { demand, release }) in all.into_iter().zip(&mut findings) {
                 inspection
                     .garbage_owners
                     .extend((!is_live(&demand)).then(|| id.owner()));
-                inspection
-                    .chunks
-                    .extend(indexed.next_if_eq(&(id, extent)).map(|_| (id, extent, demand)));
+                if indexed.next_if_eq(&(id, extent)).is_some() {
+                    inspection.chunks.push((id, extent, demand));
+                    if !is_live(&demand) {
+                        inspection
+                            .garbage
+                            .push((extent.stored_len.into(), release.map(Release::age)));
+                    }
+                }
             }
             inspection
         });
@@ -143,17 +200,42 @@ impl Compactor {
         bytes
     }
 
-    /// Returns whether the garbage in a pack that was retired at `since` may be deleted.
-    fn is_due(&self, inspection: &Inspection, since: WallTime) -> bool {
-        let (region, now) = (&self.writer.region, self.writer.region.clock.earlier_time());
-        let grace = match inspection.chunks.iter().all(|(id, ..)| self.writer.has_quota(id)) {
-            // Writes under a quota verify their chunks after the commit (decision 0049).
-            true => region.options.pack_after.min(region.objects.garbage_grace),
-            false => self
+    /// Returns the time for which a pack's garbage is kept after its release.
+    fn grace(&self, inspection: &Inspection, scan: &Scan) -> Duration {
+        let region = &self.writer.region;
+        if scan.is_urgent(&inspection.pack) && region.reaches_all_members() {
+            URGENT_GRACE
+        } else if self.has_quota(inspection) {
+            region.options.pack_after.min(region.objects.garbage_grace)
+        } else {
+            region.objects.garbage_grace + region.clock.uncertainty()
+        }
+    }
+
+    /// Writes under a quota verify their chunks after the commit (decision 0049).
+    fn has_quota(&self, inspection: &Inspection) -> bool {
+        inspection.chunks.iter().all(|(id, ..)| self.writer.has_quota(id))
+    }
+
+    /// Returns the time until the garbage in a pack that was retired at `since` may be deleted.
+    fn remaining(&self, inspection: &Inspection, since: WallTime, scan: &Scan) -> Duration {
+        let region = &self.writer.region;
+        let now = region.clock.passed_time();
+        let grace = if self.has_quota(inspection) {
+            region.options.pack_after.min(region.objects.garbage_grace)
+        } else {
+            region
                 .consumers
-                .extend_for_backups(region.objects.garbage_grace, now),
+                .extend_for_backups(region.objects.garbage_grace, now)
         };
-        inspection.chunks.is_empty() || since.plus(grace) <= now
+        let by_retirement = Duration::from_millis(since.plus(grace).millis_since(now));
+        match inspection
+            .garbage_age()
+            .filter(|_| inspection.live().next().is_none())
+        {
+            Some(age) => by_retirement.min(self.grace(inspection, scan).saturating_sub(age)),
+            None => by_retirement,
+        }
     }
 
     /// Returns whether a retired pack is kept because no deletion explains some of its garbage.
@@ -165,11 +247,7 @@ impl Compactor {
             .holds_retired(pack.id, &garbage)
             .await?;
         if is_held {
-            scan.quarantined.record(
-                pack.stripe
-                    .as_ref()
-                    .map_or(inspection.stored_bytes, Stripe::physical_bytes),
-            );
+            scan.quarantined.record(inspection.physical_bytes());
         }
         Ok(is_held)
     }
@@ -234,43 +312,103 @@ impl Compactor {
     async fn compact(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RegionError> {
         let pack = &inspection.pack;
         let usage = &mut scan.tiers[pack.tier as usize];
-        usage.physical += pack
-            .stripe
-            .as_ref()
-            .map_or(inspection.stored_bytes, Stripe::physical_bytes);
-        if let PackState::Retired { since, is_lost } = pack.state {
-            // Nodes fetch replicas of the live chunks, which the packer then packs again.
-            let is_needed = inspection.live().any(|(_, _, demand)| demand.needs_pack);
-            scan.lost += u64::from(is_lost && is_needed);
-            if mutation::is_on(Mutation::DeletePackWithoutSurvey)
-                || (!is_needed
-                    && self.is_due(inspection, since)
-                    && !self.is_quarantined(inspection, scan).await?)
-            {
-                scan.has_worked |= self.delete(pack).await?;
+        usage.physical += inspection.physical_bytes();
+        if pack.is_active() {
+            for (_, extent, demand) in inspection.live() {
+                usage.add_chunk(extent.len, extent.stored_len, demand.rows);
             }
-            return Ok(());
         }
-        let mut live_bytes = 0;
-        for (_, extent, demand) in inspection.live() {
-            usage.add_chunk(extent.len, extent.stored_len, demand.rows);
-            live_bytes += u64::from(extent.stored_len);
-        }
-        if inspection.live().next().is_none() {
-            scan.has_worked |= self.writer.region.retire(pack, false).await?.is_some();
-            return Ok(());
+        if !pack.is_active() || inspection.live().next().is_none() {
+            return self.dispose(inspection, scan).await;
         }
         let should_convert = |stripe| scan.layout.should_convert(pack.tier, pack.id, stripe);
-        let is_forced =
-            2 * live_bytes < inspection.stored_bytes || pack.stripe.as_ref().is_some_and(should_convert);
+        let is_converted = pack.stripe.as_ref().is_some_and(should_convert);
+        let live_bytes: u64 = inspection
+            .live()
+            .map(|(_, extent, _)| u64::from(extent.stored_len))
+            .sum();
+        let dead_bytes = inspection.stored_bytes.saturating_sub(live_bytes);
+        let grace = self.grace(inspection, scan);
+        let wait = grace.saturating_sub(inspection.garbage_age().unwrap_or_default());
+        let is_urgent =
+            scan.is_urgent(pack) && dead_bytes * limits::LOW_SPACE_GARBAGE_DIVISOR >= inspection.stored_bytes;
+        if is_urgent && wait.is_zero() && !is_converted {
+            return self.shrink(inspection, scan).await;
+        }
+        let physical_bytes = inspection.physical_bytes() * dead_bytes / inspection.stored_bytes.max(1);
+        if is_urgent || dead_bytes > live_bytes {
+            scan.reclaimable.schedule(physical_bytes, wait);
+        } else {
+            scan.reclaimable.fragmented_bytes += physical_bytes;
+        }
+        // Copying the live chunks before the pack can be deleted would only add to the space in use.
+        let recent = inspection
+            .garbage
+            .iter()
+            .filter(|(_, age)| age.is_some_and(|age| age < grace));
+        let kept_bytes = live_bytes + recent.map(|(bytes, _)| bytes).sum::<u64>();
+        let is_forced = is_converted || (!is_urgent && 2 * kept_bytes < inspection.stored_bytes);
         scan.moving_bytes += self.queue_moves(inspection, is_forced, &mut scan.queue);
         Ok(())
     }
 
-    async fn scan(&self, activity: &Activity) -> Result<bool, RegionError> {
+    /// Retires a pack without live chunks, and deletes a retired pack once that is due.
+    async fn dispose(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RegionError> {
+        let mut pack = inspection.pack.clone();
+        if pack.is_active()
+            && let Some(retired) = self.writer.region.retire(&pack, false).await?
+        {
+            pack = retired;
+            scan.has_worked = true;
+        }
+        let PackState::Retired { since, is_lost } = pack.state else {
+            return Ok(());
+        };
+        // Nodes fetch replicas of the live chunks, which the packer then packs again.
+        let is_needed = inspection.live().any(|(_, _, demand)| demand.needs_pack);
+        scan.lost += u64::from(is_lost && is_needed);
+        let wait = self.remaining(inspection, since, scan);
+        // Unless space is low, readers get until the next scan to finish with a retired pack.
+        let is_due = wait.is_zero() && (!inspection.pack.is_active() || scan.is_urgent(&pack));
+        if (mutation::is_on(Mutation::DeletePackWithoutSurvey) && !inspection.pack.is_active())
+            || (!is_needed && is_due && !self.is_quarantined(inspection, scan).await?)
+        {
+            scan.has_worked |= self.delete(&pack).await?;
+        } else if !is_needed && !is_due {
+            scan.reclaimable.schedule(inspection.physical_bytes(), wait);
+        }
+        Ok(())
+    }
+
+    /// Replaces a stripe with a stripe of only its live chunks, which needs room for just one shard
+    /// on each holder.
+    async fn shrink(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RegionError> {
+        let pack = &inspection.pack;
+        let live: Vec<Queued> = inspection
+            .live()
+            .map(|(id, extent, _)| Queued {
+                id: *id,
+                source: Some(pack.id),
+                len: extent.len,
+            })
+            .collect();
+        Box::pin(self.writer.write_beside(pack, &live, &scan.queue)).await?;
+        for emptied in self.inspect(vec![pack.clone()]).await? {
+            if emptied.live().next().is_none() {
+                Box::pin(self.dispose(&emptied, scan)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn scan(&self, activity: &Activity) -> Result<Next, RegionError> {
+        let scan_started = Instant::now();
         let (writer, region) = (&self.writer, &self.writer.region);
+        let reports = region.reports().await;
         let mut scan = Scan {
-            layout: RegionLayout::load(region).await,
+            layout: region.layout(&reports),
+            low_nodes: low_nodes(&reports),
+            reclaimable: Reclaimable::default(),
             queue: writer.new_queue().await,
             quarantined: Amount::default(),
             tiers: Default::default(),
@@ -286,7 +424,14 @@ impl Compactor {
                 result = result.and(self.abort_if_abandoned(pack).await);
             }
             packs.retain(|pack| !matches!(pack.state, PackState::Writing(_)) && region.is_custodian(pack.id));
-            for inspection in self.inspect(packs).await? {
+            let mut listed = Vec::new();
+            for pack in packs {
+                match self.contents(pack.id).await {
+                    Ok(contents) => listed.push((contents, pack)),
+                    Err(error) => result = Err(error),
+                }
+            }
+            for inspection in self.inspect_listed(listed).await? {
                 result = result.and(Box::pin(self.compact(&inspection, &mut scan)).await);
             }
             activity.set_progress(after.map_or(0, |id| u64::from(id.bucket()) + 1), Some(256));
@@ -309,8 +454,18 @@ impl Compactor {
             let mut tally = region.stats.tally.lock();
             (tally.tiers, tally.moving_bytes, tally.health.lost) = (scan.tiers, scan.moving_bytes, scan.lost);
         }
+        *region.stats.reclaimable_packs.lock() = scan.reclaimable;
         let has_written = writer.flush(&mut scan.queue).await?;
-        result.map(|()| scan.has_worked || has_written)
+        result?;
+        let mut interval = region.options.pack_interval;
+        if !scan.low_nodes.is_empty() {
+            interval = interval.min(URGENT_INTERVAL);
+        }
+        Ok(if scan.has_worked || has_written {
+            Next::After(interval)
+        } else {
+            next_scan(interval, scan_started, false)
+        })
     }
 
     /// Rewrites or deletes the packs that contain unreferenced chunks of `owners`. Returns `true`
@@ -329,6 +484,7 @@ impl Compactor {
         };
         let adopted = state.adopted;
         let is_stalled = state.advanced_at.elapsed() >= TAKEOVER_DELAY;
+        let mut result = Ok(());
         for id in state.packs.clone() {
             let is_done = match region
                 .catalog(move |catalog| catalog.packs_if_complete(&[id]))
@@ -337,7 +493,13 @@ impl Compactor {
             {
                 Some([None]) => true,
                 Some([Some(pack)]) if is_stalled || region.is_custodian(id) => {
-                    Box::pin(self.erase_pack(pack.clone())).await?
+                    // One damaged pack must not keep erased data in the remaining packs.
+                    Box::pin(self.erase_pack(pack.clone()))
+                        .await
+                        .unwrap_or_else(|error| {
+                            result = Err(error);
+                            false
+                        })
                 }
                 _ => false,
             };
@@ -346,6 +508,7 @@ impl Compactor {
                 state.advanced_at = Instant::now();
             }
         }
+        result?;
         if !state.packs.is_empty() || progress.take_if(|state| state.has_more).is_some() {
             return Ok(false);
         }
@@ -405,6 +568,11 @@ impl Compactor {
                 }
             }
         }
+        let low = low_nodes(&self.writer.region.reports().await);
+        if pack.shards().iter().any(|shard| low.contains(&shard.node)) {
+            let chunks = queue.take_all();
+            Box::pin(self.writer.write_beside(&pack, &chunks, &queue)).await?;
+        }
         self.writer.flush(&mut queue).await?;
         match pack.is_active() {
             false => self.delete(&pack).await,
@@ -422,9 +590,9 @@ impl Worker for Compactor {
     }
 
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        let (region, started) = (&self.writer.region, Instant::now());
-        let has_worked =
-            region.should_scan_catalog() && Box::pin(self.scan(activity)).await.map_err(external)?;
-        Ok(next_scan(region.options.pack_interval, started, has_worked))
+        if !self.writer.region.should_scan_catalog() {
+            return Ok(Next::Scheduled);
+        }
+        Box::pin(self.scan(activity)).await.map_err(external)
     }
 }

@@ -4,6 +4,7 @@
 //! [pack](crate::model::pack), and its replicas are released.
 //!
 //! - `region` commits catalog changes, and sends and serves the requests between nodes.
+//! - `survey` determines which chunks the region still needs.
 //! - `layout` tracks the nodes that can hold shards, and `codec` encodes and decodes stripes.
 //! - `reader` and `writer` read chunks from packs and create packs.
 //! - `packer` packs and releases replicas. `compactor` moves chunks between packs and deletes
@@ -36,6 +37,7 @@ mod region;
 mod repairer;
 mod scrubber;
 mod shard_sweep;
+mod survey;
 mod sweep_state;
 mod sweeper;
 mod writer;
@@ -51,7 +53,6 @@ pub(crate) use self::reader::PackReader;
 pub(crate) use self::region::PackRegion;
 pub use self::region::StorageStats;
 use self::writer::PackWriter;
-use crate::catalog::consumers::ConsumerCatalog;
 use crate::catalog::quotas::Quotas;
 use crate::ports::entropy::Entropy;
 use crate::supervision::{Next, Schedule, Spec, Supervisor, Throttle};
@@ -71,7 +72,6 @@ fn next_scan(interval: Duration, started: Instant, has_worked: bool) -> Next {
 pub(crate) fn start(
     reader: &Arc<PackReader>,
     quotas: Arc<Quotas>,
-    consumers: Arc<ConsumerCatalog>,
     entropy: Arc<dyn Entropy>,
     supervisor: &Supervisor,
 ) -> Compactor {
@@ -81,7 +81,6 @@ pub(crate) fn start(
     let packer = packer::Packer(Arc::clone(&writer));
     let compactor = Compactor {
         writer,
-        consumers,
         erasing: Arc::default(),
     };
     let (compacting, repairer) = (compactor.clone(), repairer::Repairer(Arc::clone(reader)));

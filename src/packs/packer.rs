@@ -11,7 +11,7 @@ use crate::model::chunk::ChunkId;
 use crate::model::errors::RegionError;
 use crate::model::limits;
 use crate::model::storage_class::Tier;
-use crate::model::storage_report::TierUsage;
+use crate::model::storage_report::{Reclaimable, TierUsage};
 use crate::packs::layout::RegionLayout;
 use crate::packs::next_scan;
 use crate::packs::region::unavailable;
@@ -28,6 +28,7 @@ struct Scan {
     /// Chunks for the queue, each with its age and destination.
     settled: Vec<(Duration, Tier, Queued)>,
     usage: TierUsage,
+    reclaimable: Reclaimable,
     pending_bytes: u64,
     has_worked: bool,
     /// The last failure to write a pack. The scan continues, so that replicas are still released.
@@ -47,11 +48,15 @@ impl Packer {
             region.demands(ids.clone()).await?,
             writer.reader.locate(&ids).await?,
         );
+        let mut garbage = Vec::new();
         let mut covered = BTreeMap::<Tier, Vec<ChunkId>>::new();
         for (((id, info), demand), location) in ids.into_iter().zip(infos).zip(demands).zip(located) {
             let (Some(info), pack) = (info, location.map(|(pack, _)| pack)) else {
                 continue;
             };
+            if !demand.is_referenced() {
+                garbage.push((id, info.size.stored_len));
+            }
             if let Some(pack) = pack.as_ref().filter(|pack| pack.is_active()) {
                 // Garbage collection handles unreferenced replicas, whose rows may still arrive.
                 let is_covered = demand.is_referenced() && demand.is_met_by(pack.tier);
@@ -72,6 +77,7 @@ impl Packer {
                 scan.settled.push((info.age, tier, Queued { id, source, len }));
             }
         }
+        self.count_garbage(&garbage, &mut scan.reclaimable).await?;
         for mut covered in covered.into_values() {
             // A catalog that was rolled back lists packs that no longer exist.
             let available = Box::pin(writer.reader.available(&covered)).await;
@@ -86,6 +92,34 @@ impl Packer {
                 .await
                 .map_err(unavailable)?
                 > 0;
+        }
+        Ok(())
+    }
+
+    /// Counts the deleted replicas among `garbage`, which lists chunks and their stored sizes.
+    async fn count_garbage(
+        &self,
+        garbage: &[(ChunkId, u32)],
+        reclaimable: &mut Reclaimable,
+    ) -> Result<(), RegionError> {
+        if garbage.is_empty() {
+            return Ok(());
+        }
+        let region = &self.0.region;
+        let now = region.clock.latest_time();
+        let grace = region.objects.garbage_grace;
+        let retention = if region.is_low_on_space() && region.reaches_all_members() {
+            Duration::ZERO
+        } else {
+            grace + grace / limits::GC_PASSES_PER_GRACE_PERIOD + region.clock.uncertainty()
+        };
+        let retention = retention.max(region.consumers.backup_delay(now));
+        let ids = garbage.iter().map(|(id, _)| *id).collect();
+        let releases = region.chunks.releases(ids, now).await.map_err(unavailable)?;
+        for ((_, bytes), release) in garbage.iter().zip(releases) {
+            if let Some(release) = release {
+                reclaimable.schedule(u64::from(*bytes), retention.saturating_sub(release.age()));
+            }
         }
         Ok(())
     }
@@ -132,6 +166,7 @@ impl Packer {
             queue: self.0.new_queue().await,
             settled: Vec::new(),
             usage: TierUsage::default(),
+            reclaimable: Reclaimable::default(),
             pending_bytes: 0,
             has_worked: false,
             error: None,
@@ -154,7 +189,11 @@ impl Packer {
             }
         }
         while scan.has_worked && stored.compact().await.map_err(unavailable)? > 0 {}
-        scan.usage.physical = stored.usage().disk_bytes;
+        let usage = stored.usage();
+        scan.usage.physical = usage.disk_bytes;
+        let live_bytes = usage.bytes + usage.chunks * limits::CHUNK_OVERHEAD_BYTES;
+        scan.reclaimable.fragmented_bytes = usage.disk_bytes.saturating_sub(live_bytes);
+        *region.stats.reclaimable_replicas.lock() = scan.reclaimable;
         let mut tally = region.stats.tally.lock();
         (tally.replicated, tally.unpacked_bytes) = (scan.usage, scan.pending_bytes);
         scan.error.map_or(Ok(scan.has_worked), Err)

@@ -1,6 +1,5 @@
 //! Access to the pack catalog, the shards and the reference indexes of the region's nodes.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +9,10 @@ use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::admission::Admissions;
+use crate::catalog::consumers::ConsumerCatalog;
 use crate::config::{ObjectsOptions, RegionConfig, StorageOptions};
 use crate::health::conditions::Conditions;
 use crate::model::chunk::ChunkId;
@@ -25,9 +25,10 @@ use crate::model::partition_set::PartitionSet;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::quarantine::{Evidence, QuarantineAction, QuarantineReport};
 use crate::model::storage_class::{Demand, Tier};
-use crate::model::storage_report::{StorageReport, StorageTally};
+use crate::model::storage_report::{Reclaimable, StorageReport, StorageTally, is_low_on_space};
 use crate::model::striping::weighted_score;
 use crate::packs::layout::Outages;
+use crate::packs::survey;
 use crate::packs::sweep_state::SweepState;
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use crate::ports::clock::{Clock as _, ClusterClock};
@@ -48,7 +49,6 @@ use crate::wire::requests::{PeerRequest, decode_response, encode_response};
 
 /// Timeout for a request to another node, and for catching up with a leader.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
-const SURVEY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Converts a local storage error.
 pub(super) fn unavailable(error: impl std::error::Error + 'static) -> RegionError {
@@ -64,6 +64,17 @@ pub struct StorageStats {
     pub(crate) placements: Counterparts<Self>,
     /// Notified when a durability survey finds stripes that can be repaired.
     pub(crate) repair_needed: tokio::sync::Notify,
+    pub(super) reclaimable_replicas: Mutex<Reclaimable>,
+    pub(super) reclaimable_packs: Mutex<Reclaimable>,
+}
+
+impl StorageStats {
+    /// Returns this node's share of the engine's reclaimable space.
+    pub(crate) fn reclaimable(&self) -> Reclaimable {
+        let mut total = *self.reclaimable_replicas.lock();
+        total.merge(*self.reclaimable_packs.lock());
+        total
+    }
 }
 
 /// This node's client and server for [`PackRequest`]s.
@@ -76,6 +87,7 @@ pub(crate) struct PackRegion {
     pub(crate) database: Database,
     pub(crate) chunks: Arc<NodeChunks>,
     pub(crate) shards: Arc<dyn ShardStore>,
+    pub(crate) consumers: Arc<ConsumerCatalog>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) admissions: Arc<Admissions>,
     pub(crate) stats: Arc<StorageStats>,
@@ -116,7 +128,7 @@ impl PackRegion {
         self.catch_up_with(SYSTEM_PARTITION).await
     }
 
-    async fn catch_up_with(&self, partition: PartitionId) -> Result<(), RegionError> {
+    pub(super) async fn catch_up_with(&self, partition: PartitionId) -> Result<(), RegionError> {
         let Some(raft) = &self.raft else { return Ok(()) };
         let caught_up = timeout(TIMEOUT, Box::pin(raft.reads.catch_up_with_leader(partition))).await;
         caught_up.map_err(|_| {
@@ -213,7 +225,21 @@ impl PackRegion {
             PackRequest::Survey {
                 chunks,
                 is_linearizable,
-            } => encode_response(&self.survey_locally(chunks, is_linearizable).await),
+            } => {
+                let found = survey::respond(self, chunks, is_linearizable).await;
+                encode_response(&found.map(|found| found.survey))
+            }
+            PackRequest::SurveyReleases {
+                chunks,
+                is_linearizable,
+            } => encode_response(&survey::respond(self, chunks, is_linearizable).await),
+            PackRequest::Reclaimable => {
+                let mut total = self.stats.reclaimable();
+                for (_, placement) in self.stats.placements.running() {
+                    total.merge(placement.reclaimable());
+                }
+                encode_response(&Ok::<_, RegionError>(total))
+            }
             PackRequest::Report => encode_response(&Ok::<_, RegionError>(self.report())),
         }
     }
@@ -308,7 +334,7 @@ impl PackRegion {
 
     /// Retires a pack. Returns the new record, or `None` if the record has changed.
     pub(super) async fn retire(&self, pack: &Pack, is_lost: bool) -> Result<Option<Pack>, RegionError> {
-        let since = self.clock.now();
+        let since = self.clock.latest_time();
         let retired = pack.with_state(PackState::Retired { since, is_lost });
         Ok(self
             .commit(PackChange::Put(retired.clone(), Vec::new()))
@@ -456,97 +482,39 @@ impl PackRegion {
         total
     }
 
-    /// Returns the combined demand of the region's nodes for each chunk.
-    ///
-    /// # Errors
-    /// Fails unless all reachable nodes respond, and together have the references of all
-    /// partitions.
+    /// Returns the reclaimable space of all reachable nodes, or only of this node before feature
+    /// level 3.
+    pub(crate) async fn reclaimable(&self) -> Reclaimable {
+        let mut nodes = self.reachable();
+        nodes.retain(|node| self.describes_packs() || *node == self.identity.node);
+        let calls = nodes
+            .into_iter()
+            .map(|node| self.call::<Reclaimable>(node, PackRequest::Reclaimable));
+        let mut total = Reclaimable::default();
+        for share in join_all(calls).await.into_iter().flatten() {
+            total.merge(share);
+        }
+        total
+    }
+
+    /// Returns the combined demand of the region's nodes for each chunk, as [`survey::run`] does.
     pub(super) async fn survey(
         &self,
         ids: &[ChunkId],
         is_linearizable: bool,
     ) -> Result<Vec<Demand>, RegionError> {
-        let mut demands = vec![Demand::default(); ids.len()];
-        for (ids, demands) in ids
-            .chunks(limits::CHUNK_PAGE_MAX)
-            .zip(demands.chunks_mut(limits::CHUNK_PAGE_MAX))
-        {
-            self.survey_page(ids, demands, is_linearizable).await?;
-        }
-        Ok(demands)
+        let findings = survey::run(self, ids, is_linearizable).await?;
+        Ok(findings.into_iter().map(|finding| finding.demand).collect())
     }
 
-    /// Repeats a survey until each partition has been complete on some node. A partition is
-    /// incomplete while a manifest is in transit, which is common during uploads to other regions.
-    async fn survey_page(
-        &self,
-        ids: &[ChunkId],
-        demands: &mut [Demand],
-        is_linearizable: bool,
-    ) -> Result<(), RegionError> {
-        let request = || PackRequest::Survey {
-            chunks: ids.to_vec(),
-            is_linearizable,
-        };
-        let (mut incomplete, started) = (PartitionSet::all(self.identity.partitions), Instant::now());
-        loop {
-            let calls = self
-                .reachable()
-                .into_iter()
-                .map(|node| self.call::<Survey>(node, request()));
-            for survey in try_join_all(calls).await? {
-                if survey.demands.len() != ids.len() {
-                    return Err(RegionError::unexpected());
-                }
-                incomplete = incomplete.difference(&survey.complete);
-                let merged = demands.iter_mut().zip(survey.demands);
-                merged.for_each(|(total, demand)| total.merge(demand));
-            }
-            let Some(partition) = incomplete.iter().next() else {
-                return Ok(());
-            };
-            if started.elapsed() >= TIMEOUT {
-                return Err(RegionError::unavailable(format!(
-                    "no reachable node has all rows and manifests of partition {partition}: if this \
-                     persists, start the region's nodes, and delete or upload again the objects that \
-                     `atoll verify` lists"
-                )));
-            }
-            // The next responses count the same rows again.
-            demands.iter_mut().for_each(|demand| demand.rows = 0);
-            sleep(SURVEY_RETRY_DELAY).await;
-        }
+    pub(crate) fn is_low_on_space(&self) -> bool {
+        is_low_on_space(&self.shards.disks())
     }
 
-    async fn survey_locally(&self, ids: Vec<ChunkId>, is_linearizable: bool) -> Result<Survey, RegionError> {
-        let generations = || {
-            self.identity
-                .partitions
-                .ids()
-                .map(|id| (id, self.groups.replica_generation(id)))
-        };
-        let held: BTreeSet<_> = generations()
-            .filter(|(_, generation)| generation.is_some())
-            .collect();
-        // A write holds its pins until its row is committed, so pins are checked before rows.
-        let stored = self.chunks.stored();
-        let pinned: Vec<bool> = ids.iter().map(|id| stored.is_pinned(id)).collect();
-        if is_linearizable {
-            self.catch_up().await?;
-            try_join_all(held.iter().map(|(id, _)| self.catch_up_with(*id))).await?;
-        }
-        let incomplete = self.chunks.incomplete_partitions().await.map_err(unavailable)?;
-        let mut demands = self.demands(ids.clone()).await?;
-        let has_replicas = stored.has(&ids).await.map_err(unavailable)?;
-        for ((demand, is_pinned), has_replica) in demands.iter_mut().zip(pinned).zip(has_replicas) {
-            demand.needs_pack = (is_pinned || demand.is_referenced()) && !has_replica;
-        }
-        let unchanged = generations().filter(|entry| held.contains(entry));
-        let complete = unchanged
-            .map(|(id, _)| id)
-            .collect::<PartitionSet>()
-            .difference(&incomplete);
-        Ok(Survey { complete, demands })
+    pub(crate) fn reaches_all_members(&self) -> bool {
+        let reachable = self.reachable();
+        let mut members = self.raft.iter().flat_map(|raft| raft.router.region_nodes());
+        members.all(|node| reachable.contains(&node))
     }
 
     /// Returns the demand of this node's rows for each chunk.

@@ -54,6 +54,13 @@ impl PackQueue {
         self.batches.values().map(Vec::len).sum()
     }
 
+    pub(super) fn take_all(&mut self) -> Vec<Queued> {
+        std::mem::take(&mut self.batches)
+            .into_values()
+            .flatten()
+            .collect()
+    }
+
     /// Drops the batches for which `keep` returns `false`.
     pub(super) fn retain(&mut self, keep: impl Fn(&[Queued]) -> bool) {
         self.batches.retain(|_, batch| keep(batch));
@@ -153,6 +160,28 @@ impl PackWriter {
             self.region.throttle(started).await;
         }
         Ok(has_written)
+    }
+
+    /// Writes some chunks of `source` to a stripe with the same scheme and holders, even if those
+    /// are full. `queue` must have been created before the chunks were found to be referenced.
+    pub(super) async fn write_beside(
+        &self,
+        source: &Pack,
+        chunks: &[Queued],
+        queue: &PackQueue,
+    ) -> Result<(), RegionError> {
+        let generation = self.generation.lock().await;
+        let Some(stripe) = source.stripe.as_ref().filter(|_| *generation == queue.generation) else {
+            return Ok(());
+        };
+        let chunks = self.read_chunks(chunks).await?;
+        if !chunks.is_empty() {
+            let holders = stripe.shards.iter().map(|shard| shard.node).collect();
+            let id = PackId(self.entropy.next_u64());
+            self.write(id, source.tier, Some((stripe.scheme, holders)), chunks)
+                .await?;
+        }
+        Ok(())
     }
 
     /// Packs chunks that were recovered from unlisted data. Returns whether a pack was written.

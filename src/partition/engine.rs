@@ -30,9 +30,10 @@ use crate::partition::maintenance::{Maintenance, MaintenanceQueue, notify_done};
 use crate::partition::message::{DrainResult, PendingWrite, Receipts};
 use crate::partition::replication::{Readiness, Replication};
 use crate::partition::services::EngineServices;
+use crate::partition::space::{self, Space};
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
-use crate::ports::store::StoreError;
+use crate::ports::store::{ReserveShare, StoreError};
 use crate::storage::partition::{BuiltEntry, EntryBuilder, EntryError, StoredRows};
 use crate::telemetry::tracer::WriteTrace;
 use crate::wire::agreement;
@@ -198,6 +199,13 @@ impl PartitionEngine {
         let digest = (is_due && mutation::is_simulating()).then(|| self.digest.clone());
         let built = match maintenance {
             Some((maintenance, done)) => {
+                if matches!(maintenance, Maintenance::Resync(ResyncStep::Stage { .. }))
+                    && let Some(reason) =
+                        Space::measure(&self.services, self.partition).rejection(|| ReserveShare::None)
+                {
+                    notify_done(done, Err(reason.to_owned()));
+                    return Command::Continue;
+                }
                 waiters.done = done;
                 self.build(now, |engine, builder| maintenance.add_to(engine, builder, now))
             }
@@ -205,11 +213,12 @@ impl PartitionEngine {
             None => self.build(now, |engine, builder| {
                 builder.record_loss(engine.services.local_replica.declared_loss());
                 let is_write_due = std::mem::take(&mut engine.is_write_due) && !engine.pending.is_empty();
+                let space = Space::measure(&engine.services, engine.partition);
                 let bytes = match is_write_due {
                     true => 0,
-                    false => engine.take_commits(builder, &mut waiters)?,
+                    false => engine.take_commits(builder, &mut waiters, &space)?,
                 };
-                engine.take_writes(builder, &mut waiters, bytes, now)
+                engine.take_writes(builder, &mut waiters, &space, bytes, now)
             }),
         };
         let built = built.and_then(|built| self.check_determinism(built, digest));
@@ -284,6 +293,7 @@ impl PartitionEngine {
         &mut self,
         builder: &mut EntryBuilder<'_>,
         waiters: &mut Waiters,
+        space: &Space,
     ) -> Result<usize, EntryError> {
         let (mut changes, mut bytes) = (0, 0);
         while changes < limits::COMMIT_CHANGES_MAX
@@ -297,6 +307,10 @@ impl PartitionEngine {
                     self.rewind(&sources, RewindReason::Poison, &rejection.to_string());
                 }
                 Some(Dequeued::Next(next, source)) => {
+                    if let Some(reason) = space.rejection(|| space::commit_share(&next.commit)) {
+                        self.rewind(&BTreeSet::from([source]), RewindReason::Storage, reason);
+                        continue;
+                    }
                     changes += next.commit.changes.len();
                     bytes += next.bytes.len();
                     waiters.sources.insert(source);
@@ -318,6 +332,7 @@ impl PartitionEngine {
         &mut self,
         builder: &mut EntryBuilder<'_>,
         waiters: &mut Waiters,
+        space: &Space,
         commit_bytes: usize,
         now: WallTime,
     ) -> Result<(), EntryError> {
@@ -346,7 +361,7 @@ impl PartitionEngine {
             if next.reply.is_closed() {
                 continue; // The client disconnected, so the write can be skipped.
             }
-            match self.check_write(&next, tick) {
+            match self.check_write(&next, space, tick) {
                 Ok(()) => waiters.writes.push(next),
                 Err(error) => drop(next.reply.send(Err(error))),
             }
@@ -363,7 +378,12 @@ impl PartitionEngine {
             .clone()
             .map(|transaction| transaction.changes_max())
             .sum();
-        let hlc = self.services.hybrid_clock.reserve(now, changes_max.max(1) as u64);
+        // Lifecycle rules count from the timestamp, so a slow clock must not backdate it.
+        let latest = now.max(self.services.clock.latest_time());
+        let hlc = self
+            .services
+            .hybrid_clock
+            .reserve(latest, changes_max.max(1) as u64);
         builder.add_writes(self.replica(), hlc, now, transactions)?;
         for (write, read) in waiters.writes.iter().zip(builder.read_bytes()) {
             // Charge only the bytes read beyond the request's own size. Admission control already
@@ -376,9 +396,9 @@ impl PartitionEngine {
     }
 
     /// Rechecks the conditions that may have changed while a write was queued: the region's
-    /// membership, the leadership epoch, the binding, the bucket settings and the client's limit on
-    /// bytes read.
-    fn check_write(&self, write: &PendingWrite, now: Tick) -> Result<(), RegionError> {
+    /// membership, the leadership epoch, the binding, the bucket settings, the disk space and the
+    /// client's limit on bytes read.
+    fn check_write(&self, write: &PendingWrite, space: &Space, now: Tick) -> Result<(), RegionError> {
         let region = self.services.identity.region;
         let (list, writes) = (self.services.peers.list(), &write.transaction.writes);
         // A sealed region is still a voter, and its own removal may need its vote.
@@ -405,6 +425,9 @@ impl PartitionEngine {
             .check_transaction(&catalogs.namespaces, &write.transaction)?;
         if catalogs.namespaces.is_superseded(&write.transaction) {
             return Err(RegionError::BucketChanged);
+        }
+        if let Some(reason) = space.rejection(|| space::transaction_share(&write.transaction)) {
+            return Err(RegionError::unavailable(reason));
         }
         write.admission.check_read_credit(now)
     }
@@ -452,11 +475,14 @@ impl PartitionEngine {
         if entry.built.entry.resync_step == Some(ResyncStep::Join) {
             return self.join(entry);
         }
-        let writes = std::mem::take(&mut entry.built.writes);
+        let mut writes = std::mem::take(&mut entry.built.writes);
         if writes.is_empty() {
             self.complete(entry);
             self.notify_drained();
             return Command::Continue;
+        }
+        if space::is_admitted(&entry) {
+            writes.mark_admitted();
         }
         let durability = self.replication.durability(&entry.built.entry);
         self.in_flight = Some(entry);

@@ -28,6 +28,7 @@ mod replication;
 pub(crate) mod search;
 mod services;
 mod shell;
+mod space;
 
 pub(crate) use actor::start;
 pub(crate) use catalogs::Catalogs;

@@ -149,6 +149,14 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// Returns [`ChunkError::Store`] if a read or write fails.
     async fn compact(&self) -> Result<u64, ChunkError>;
 
+    /// Like [`Self::compact`], but also rewrites files that consist mostly of live chunks.
+    ///
+    /// # Errors
+    /// Returns [`ChunkError::Store`] if a read or write fails.
+    async fn compact_tightly(&self) -> Result<u64, ChunkError> {
+        self.compact().await
+    }
+
     /// Rewrites every file that contains a chunk that was removed before the call.
     ///
     /// # Errors

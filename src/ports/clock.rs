@@ -6,9 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
+
 use crate::model::health::{clock_offset_ms, median_ms};
 use crate::model::hlc::WallTime;
 use crate::model::mutation::{self, Mutation};
+use crate::model::steady_time::{Checkpoint, STEP_MAX, SteadyTime, Support};
 use crate::model::tick::Tick;
 
 /// A physical clock. Wall time may jump in either direction, so only the hybrid logical clock may
@@ -92,6 +95,9 @@ pub struct ClusterClock {
     tolerance_ms: u64,
     /// Offset of cluster time from monotonic time.
     offset_micros: AtomicI64,
+    steady: Mutex<SteadyTime>,
+    /// Offset of steady time from monotonic time, which lets writes read it without the lock.
+    steady_offset_micros: AtomicI64,
 }
 
 impl fmt::Debug for ClusterClock {
@@ -107,6 +113,8 @@ impl ClusterClock {
     #[must_use]
     pub fn new(local: Arc<dyn Clock>, max_drift: Duration) -> Self {
         let clock = Self {
+            steady: Mutex::new(SteadyTime::new(local.now(), local.tick())),
+            steady_offset_micros: AtomicI64::new(0),
             local,
             tolerance_ms: u64::try_from(max_drift.as_millis() / 2).unwrap_or(u64::MAX),
             offset_micros: AtomicI64::new(0),
@@ -127,6 +135,46 @@ impl ClusterClock {
         self.now().min(self.local_time())
     }
 
+    /// Returns a time that has passed even if one machine's clock is wrong. Every irreversible
+    /// action that waits for the end of a period must use this time (decision 0100).
+    #[must_use]
+    pub fn passed_time(&self) -> WallTime {
+        self.earlier_time().min(self.steady_time())
+    }
+
+    /// Returns the later of cluster time and steady time. A period that starts at this time is not
+    /// shortened by a clock that was set back.
+    #[must_use]
+    pub fn latest_time(&self) -> WallTime {
+        self.now().max(self.steady_time())
+    }
+
+    /// Returns the difference between [`Self::latest_time`] and [`Self::passed_time`].
+    #[must_use]
+    pub fn uncertainty(&self) -> Duration {
+        Duration::from_millis(self.latest_time().millis_since(self.passed_time()))
+    }
+
+    fn steady_time(&self) -> WallTime {
+        time_at(
+            self.local.tick(),
+            self.steady_offset_micros.load(Ordering::Relaxed),
+        )
+    }
+
+    /// Returns the steady time of the last synchronization.
+    #[must_use]
+    pub fn checkpoint(&self) -> Checkpoint {
+        self.steady.lock().checkpoint
+    }
+
+    /// Continues from the checkpoint of an earlier process. Must precede any use of the clock.
+    pub fn resume(&self, checkpoint: Checkpoint) {
+        let tick = self.local.tick();
+        *self.steady.lock() = SteadyTime { checkpoint, tick };
+        self.synchronize([], []);
+    }
+
     /// Recomputes cluster time from the clocks of the region's other nodes (`nodes_ms`) and of the
     /// other regions (`regions_ms`). Each clock is given as an offset from local monotonic time.
     /// Every region counts once toward the median, regardless of its size.
@@ -137,10 +185,13 @@ impl ClusterClock {
         nodes_ms: impl IntoIterator<Item = i64>,
         regions_ms: impl IntoIterator<Item = i64>,
     ) -> i64 {
+        let mut steady = self.steady.lock();
         let (time, tick) = (self.local.now(), self.local.tick());
         let local_ms = clock_offset_ms(time, tick);
-        let region_ms = median_ms(nodes_ms.into_iter().chain([local_ms])).unwrap_or(local_ms);
-        let cluster_ms = median_ms(regions_ms.into_iter().chain([region_ms])).unwrap_or(local_ms);
+        let nodes_ms: Vec<i64> = nodes_ms.into_iter().chain([local_ms]).collect();
+        let regions_ms: Vec<i64> = regions_ms.into_iter().collect();
+        let region_ms = median_ms(nodes_ms.iter().copied()).unwrap_or(local_ms);
+        let cluster_ms = median_ms(regions_ms.iter().copied().chain([region_ms])).unwrap_or(local_ms);
         let ahead_ms = local_ms.saturating_sub(cluster_ms);
         // Inclusive: at exactly the tolerance, two nodes are still within the allowed drift.
         let is_within_tolerance =
@@ -151,14 +202,32 @@ impl ClusterClock {
             cluster_ms.saturating_mul(1000)
         };
         self.offset_micros.store(offset_micros, Ordering::Relaxed);
+        let support = support_for(cluster_ms, &[nodes_ms, regions_ms].concat());
+        steady.observe(time_at(tick, offset_micros), tick, support);
+        let steady_micros = steady.checkpoint.time.as_micros().wrapping_sub(tick.as_micros());
+        self.steady_offset_micros
+            .store(steady_micros.cast_signed(), Ordering::Relaxed);
         ahead_ms
+    }
+}
+
+fn time_at(tick: Tick, offset_micros: i64) -> WallTime {
+    WallTime::from_micros(tick.as_micros().saturating_add_signed(offset_micros))
+}
+
+/// Compares the clock offset `chosen_ms` with all known offsets, which include it.
+fn support_for(chosen_ms: i64, known_ms: &[i64]) -> Support {
+    let agrees = |offset_ms: &&i64| Duration::from_millis(offset_ms.abs_diff(chosen_ms)) <= STEP_MAX;
+    match known_ms.iter().filter(agrees).count() {
+        2.. => Support::Confirmed,
+        _ if known_ms.len() == 1 => Support::Alone,
+        _ => Support::Disputed,
     }
 }
 
 impl Clock for ClusterClock {
     fn now(&self) -> WallTime {
-        let offset = self.offset_micros.load(Ordering::Relaxed);
-        WallTime::from_micros(self.local.tick().as_micros().saturating_add_signed(offset))
+        time_at(self.local.tick(), self.offset_micros.load(Ordering::Relaxed))
     }
 
     fn tick(&self) -> Tick {
@@ -251,6 +320,23 @@ mod tests {
             WallTime::from_millis(9_000_000),
             "without peers, the local clock is used"
         );
+    }
+
+    #[test]
+    fn jump_ends_no_period_until_a_second_machine_confirms_it() {
+        let (local, clock) = cluster_clock();
+        local.set_ms(9_000_000, 0);
+        for (peer, passed) in [
+            (None, 1_000_000),
+            (Some(1_000_000), 1_000_000),
+            (Some(9_000_000), 9_000_000),
+        ] {
+            clock.synchronize([], peer);
+            assert_eq!(clock.passed_time(), WallTime::from_millis(passed));
+        }
+        let (_, restarted) = cluster_clock();
+        restarted.resume(clock.checkpoint());
+        assert_eq!(restarted.latest_time(), WallTime::from_millis(9_000_000));
     }
 
     #[test]

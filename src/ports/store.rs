@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-pub use crate::ports::write_set::{Update, WriteSet};
+pub use crate::ports::write_set::{ReserveShare, Update, WriteSet};
 use crate::wire::keys::row::KeyRange;
 
 /// A column family. The names are persisted: never rename one.
@@ -115,8 +115,8 @@ pub(crate) const CORRUPTION_ADVICE: &str = "keep these files and replace the nod
 pub enum StoreError {
     /// The disk is full or has reached its free space reserve. Nothing was written.
     #[error(
-        "disk full: {free_bytes} bytes are free and {reserve_bytes} are reserved; free space on \
-         the volume of {path} and writes will resume automatically"
+        "disk full: {free_bytes} bytes are free and {reserve_bytes} are reserved; delete data or \
+         free space on the volume of {path} and writes will resume automatically"
     )]
     DiskFull {
         /// Free space on the volume.

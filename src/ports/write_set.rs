@@ -35,12 +35,39 @@ struct Operation {
     end: usize,
 }
 
+/// The part of the disk reserve that a write may use, in eighths. Each kind of write leaves room
+/// for the kinds that follow it, which are needed to free space (decision 0100).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReserveShare {
+    /// Client writes that add data.
+    None = 0,
+    /// Commits of other regions, which the deletes of those regions may depend on.
+    Remote = 1,
+    /// Deletes and changes to system records.
+    Deletion = 3,
+    /// Writes that a partition leader has admitted, and the Raft state that replicates them.
+    Admitted = 4,
+    /// Purges, access keys and membership changes.
+    Essential = 5,
+    /// See [`WriteSet::is_trim`].
+    Trim = 6,
+}
+
+impl ReserveShare {
+    /// Returns the number of bytes that must remain free.
+    #[must_use]
+    pub fn floor(self, reserve_bytes: u64) -> u64 {
+        reserve_bytes - reserve_bytes / 8 * self as u64
+    }
+}
+
 /// Updates applied atomically and in order. Keys and values share one buffer, since a typical
 /// commit touches about six keys.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct WriteSet {
     operations: Vec<Operation>,
     buffer: Vec<u8>,
+    is_admitted: bool,
     is_urgent: bool,
     is_essential: bool,
     freed_row_bytes: u64,
@@ -74,6 +101,11 @@ impl WriteSet {
         self.delete_range(family, key, &[key, &[0]].concat());
     }
 
+    /// Lets this write set use [`ReserveShare::Admitted`].
+    pub fn mark_admitted(&mut self) {
+        self.is_admitted = true;
+    }
+
     /// Allows this write set to be written to a nearly full disk, provided that it is small.
     /// Intended for changes that operators must be able to make even when disk space is low.
     pub fn mark_urgent(&mut self) {
@@ -99,6 +131,7 @@ impl WriteSet {
 
     /// Appends the updates of `other`.
     pub fn append(&mut self, other: Self) {
+        self.is_admitted |= other.is_admitted;
         self.is_urgent |= other.is_urgent;
         self.is_essential |= other.is_essential;
         self.freed_row_bytes += other.freed_row_bytes;
@@ -163,7 +196,7 @@ impl WriteSet {
         self.buffer.len()
     }
 
-    /// Returns whether this write set counts as freeing disk space. Such a set may use up to half
+    /// Returns whether this write set counts as freeing disk space. Such a set may use most
     /// of the disk reserve, since a full disk could otherwise never be cleaned up.
     ///
     /// The set must be small. It must also either delete a range or touch only chunks, chunk
@@ -182,13 +215,18 @@ impl WriteSet {
             && (self.removes_range() || (!self.is_empty() && self.operations.iter().all(is_cleanup)))
     }
 
-    /// Returns the share of the reserved disk space that this write set may use, in quarters. A set
-    /// that frees space may use two quarters, an essential or small urgent set one, and any other
-    /// set none.
+    /// Returns the share of the reserved disk space that this write set may use.
     #[must_use]
-    pub fn reserve_quarters(&self) -> u64 {
-        let is_urgent = self.is_essential || (self.is_urgent && self.size_bytes() <= limits::TRIM_BYTES_MAX);
-        if self.is_trim() { 2 } else { u64::from(is_urgent) }
+    pub fn reserve_share(&self) -> ReserveShare {
+        if self.is_trim() {
+            ReserveShare::Trim
+        } else if self.is_essential || (self.is_urgent && self.size_bytes() <= limits::TRIM_BYTES_MAX) {
+            ReserveShare::Essential
+        } else if self.is_admitted {
+            ReserveShare::Admitted
+        } else {
+            ReserveShare::None
+        }
     }
 
     /// Returns whether this write set contains a range deletion.
@@ -262,7 +300,7 @@ mod tests {
 
     #[test]
     fn urgent_sets_get_less_reserve_than_trims() {
-        let quarters = |bytes, is_urgent, removes_range| {
+        let share = |bytes, is_urgent, removes_range| {
             let mut set = WriteSet::new();
             set.put(Family::Rows, b"k", &vec![0; bytes]);
             if is_urgent {
@@ -271,11 +309,17 @@ mod tests {
             if removes_range {
                 set.delete_range(Family::Log, b"a", b"b");
             }
-            set.reserve_quarters()
+            set.reserve_share()
         };
-        assert_eq!([quarters(9, false, false), quarters(9, true, false)], [0, 1]);
-        assert_eq!([quarters(9, false, true), quarters(9, true, true)], [2, 2]);
-        assert_eq!(quarters(limits::TRIM_BYTES_MAX, true, false), 0);
+        assert_eq!(
+            [share(9, false, false), share(9, true, false)],
+            [ReserveShare::None, ReserveShare::Essential]
+        );
+        assert_eq!(
+            [share(9, false, true), share(9, true, true)],
+            [ReserveShare::Trim; 2]
+        );
+        assert_eq!(share(limits::TRIM_BYTES_MAX, true, false), ReserveShare::None);
     }
 
     #[test]

@@ -375,6 +375,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
             self.reader.candidacy.changes.fetch_add(1, Ordering::Release);
         }
         let mut set = WriteSet::new();
+        set.mark_admitted();
         let value = encode_vote(&(*vote).into());
         if !mutation::is_on(Mutation::ForgetVote) {
             set.put(Family::Raft, &raft::vote(self.reader.group), &value);
@@ -399,6 +400,8 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         I::IntoIter: OptionalSend,
     {
         let mut set = WriteSet::new();
+        // The leader rejects new data when disks are full, but deletes must still commit.
+        set.mark_admitted();
         let entries: Vec<Entry> = entries.into_iter().collect();
         for entry in &entries {
             let entry = StoredEntry::from(entry.clone());

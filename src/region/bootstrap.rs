@@ -233,6 +233,7 @@ impl BootstrapDriver {
 
     async fn store(&mut self, state: BootstrapState) -> Result<(), StoreError> {
         let mut set = WriteSet::new();
+        set.mark_admitted();
         set.put(Family::Meta, &meta::bootstrap(), &encode_bootstrap(&state));
         let (done, written) = oneshot::channel();
         let callback = Box::new(move |result| drop(done.send(result)));

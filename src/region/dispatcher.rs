@@ -183,6 +183,7 @@ impl Dispatcher {
         self.written_through()?;
         let key = raft::checkpoint(self.group);
         let submit = |mut set: WriteSet| {
+            set.mark_admitted();
             let mut state = self.lock_open()?;
             state.submitted = state.submitted.take().max(checkpoint.clone());
             if let Some(highest) = &state.submitted {

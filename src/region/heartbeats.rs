@@ -190,6 +190,7 @@ impl Heartbeats {
     fn store_floor(&self, floor: Option<Hlc>) {
         let Some(floor) = floor else { return };
         let mut set = WriteSet::new();
+        set.mark_admitted();
         set.put(
             Family::Meta,
             &meta::closed_timestamp_floor(),

@@ -1,10 +1,11 @@
 //! Derives leader leases and closed timestamps from acknowledged heartbeats.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use crate::model::consensus::GroupId;
 use crate::model::hlc::Hlc;
-use crate::model::ids::PartitionId;
+use crate::model::ids::{NodeId, PartitionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::Term;
 use crate::model::tick::Tick;
@@ -83,6 +84,17 @@ impl Leases {
         }
     }
 
+    fn quorums_needing(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<PartitionId> {
+        let now = self.consensus.now();
+        let state = self.consensus.lock();
+        let mut excluded = state.liveness.suspected(now);
+        excluded.extend(nodes.iter().filter_map(|node| state.member(*node)));
+        let groups = state
+            .groups()
+            .filter(|group| !state.has_reachable_quorum(group, &excluded));
+        groups.flat_map(|group| group.id().partitions()).collect()
+    }
+
     /// Returns the unreachable nodes and the partitions that have no quorum without them.
     fn reachability(&self) -> SuspectedFailures {
         let now = self.consensus.now();
@@ -102,6 +114,12 @@ impl Leases {
 impl GroupLiveness for Weak<Leases> {
     fn holds_lease(&self, partition: PartitionId) -> bool {
         self.upgrade().is_some_and(|leases| leases.holds_lease(partition))
+    }
+
+    fn partitions_needing(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<PartitionId> {
+        self.upgrade()
+            .map(|leases| leases.quorums_needing(nodes))
+            .unwrap_or_default()
     }
 
     fn suspected_failures(&self) -> SuspectedFailures {

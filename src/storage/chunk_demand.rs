@@ -1,5 +1,6 @@
 //! Derives from this node's rows where a chunk must be stored. All functions block on disk I/O.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use crate::model::chunk::ChunkId;
@@ -94,20 +95,23 @@ pub(super) fn is_expanded(store: &dyn Store, manifest: ChunkId) -> Result<bool, 
     Ok(store.get(Family::References, &key)?.is_some())
 }
 
-/// Returns the partitions with a row whose manifest has not arrived yet, so that the references to
-/// its chunks are unknown. Also returns the keys of the markers that have become obsolete.
-pub(super) fn unexpanded_partitions(store: &dyn Store) -> Result<(PartitionSet, Vec<Vec<u8>>), ReadError> {
-    let (mut partitions, mut obsolete) = (PartitionSet::default(), Vec::new());
+/// Manifests that have not arrived, each with the partition of a row that references it.
+pub(super) type Unexpanded = BTreeSet<(ChunkId, PartitionId)>;
+
+/// Returns the referenced manifests that have not arrived yet, so that the references to their
+/// chunks are unknown. Also returns the keys of the markers that have become obsolete.
+pub(super) fn unexpanded_manifests(store: &dyn Store) -> Result<(Unexpanded, Vec<Vec<u8>>), ReadError> {
+    let (mut manifests, mut obsolete) = (Unexpanded::new(), Vec::new());
     scan(store, Family::Chunks, &keys::unexpanded_manifests(), |key, _| {
         let (manifest, partition): (ChunkId, PartitionId) = keys::decode_unexpanded(key)?;
         if !is_expanded(store, manifest)? {
-            partitions.insert(partition);
+            manifests.insert((manifest, partition));
         } else if obsolete.len() < limits::MISSING_CHUNKS_MAX {
             obsolete.push(key.to_vec());
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok((partitions, obsolete))
+    Ok((manifests, obsolete))
 }
 
 /// Scans one page of access times, and returns the deletions of those before `limit` and the rest

@@ -10,10 +10,11 @@ use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::model::quarantine::Uptime;
 use crate::model::record::RowId;
+use crate::model::steady_time::STEP_MAX;
 use crate::ports::store::{Family, Store, StoreError};
 use crate::wire::keys::references::{ReferenceKey, Referrer};
 use crate::wire::keys::row::RowKey;
-use crate::wire::values::{decode_held_chunk, decode_unused_since};
+use crate::wire::values::{decode_held_chunk, decode_unused_since, encode_unused_since};
 
 pub(super) fn reference_key(chunk: ChunkId, referrer: Referrer) -> Vec<u8> {
     ReferenceKey { chunk, referrer }.encode()
@@ -46,16 +47,40 @@ pub(super) struct ReferenceStatus {
     pub(super) unused_since: Option<WallTime>,
     /// Whether a committed change has removed a reference to the chunk or to a manifest that lists it.
     pub(super) is_released: bool,
+    /// Whether that reference belonged to an object version rather than to an upload part.
+    pub(super) is_deleted: bool,
     /// Start of the quarantine, if the chunk was not released when it was found to be unreferenced.
     pub(super) held_since: Option<Uptime>,
 }
 
-/// Returns whether the value of a marker records a release.
-fn is_release(marker: &[u8]) -> bool {
-    marker.is_empty() || decode_unused_since(marker).is_ok()
-}
+/// Prefix of the marker that the removal of an upload part leaves. The chunk may live on in the
+/// completed object.
+pub(super) const PART_MARKER: &[u8] = &[0xff];
 
 impl ReferenceStatus {
+    /// Adds the release that a marker records, if any. Returns its time if the marker has one.
+    fn add_release(&mut self, marker: &[u8]) -> Option<WallTime> {
+        let of_part = marker.strip_prefix(PART_MARKER);
+        let marker = of_part.unwrap_or(marker);
+        let since = decode_unused_since(marker).ok();
+        if marker.is_empty() || since.is_some() {
+            self.is_released = true;
+            self.is_deleted |= of_part.is_none();
+        }
+        since
+    }
+
+    /// Returns the marker of a chunk that was released at `since`.
+    pub(super) fn release_marker(&self, since: WallTime) -> Vec<u8> {
+        let prefix = if self.is_deleted { &[][..] } else { PART_MARKER };
+        [prefix, &encode_unused_since(since)[..]].concat()
+    }
+
+    /// Returns `unused_since`, unless a fast clock has put it in the future.
+    pub(super) fn plausible_since(&self, now: WallTime) -> Option<WallTime> {
+        self.unused_since.filter(|since| *since <= now.plus(STEP_MAX))
+    }
+
     pub(super) fn read(store: &dyn Store, chunk: &ChunkId) -> Result<Self, StoreError> {
         let (mut status, mut has_owner) = (Self::default(), Ok(false));
         let mut manifests = Vec::new();
@@ -63,10 +88,9 @@ impl ReferenceStatus {
             match referrer {
                 Some(Referrer::Unreferenced) => {
                     let held = decode_held_chunk(value).ok();
-                    status.is_released = is_release(value);
+                    let released_at = status.add_release(value);
                     status.held_since = held.map(|held| held.since);
-                    status.unused_since =
-                        held.map_or(decode_unused_since(value).ok(), |held| Some(held.unused_since));
+                    status.unused_since = held.map_or(released_at, |held| Some(held.unused_since));
                 }
                 Some(Referrer::Manifest(manifest)) if manifest == *chunk => status.is_manifest = true,
                 Some(Referrer::Manifest(manifest)) => {
@@ -84,14 +108,16 @@ impl ReferenceStatus {
         })?;
         status.has_owner = has_owner?;
         while !status.has_owner
-            && !status.is_released
+            && !status.is_deleted
             && let Some(manifest) = manifests.pop()
         {
             let marker = store.get(
                 Family::References,
                 &reference_key(manifest, Referrer::Unreferenced),
             )?;
-            status.is_released = marker.is_some_and(|marker| is_release(&marker));
+            if let Some(marker) = marker {
+                status.add_release(&marker);
+            }
         }
         Ok(status)
     }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use crate::model::limits;
-use crate::ports::store::{Committer, Completion, Durability, Store, StoreError, WriteSet};
+use crate::ports::store::{Committer, Completion, Durability, ReserveShare, Store, StoreError, WriteSet};
 use crate::supervision::panic_text;
 
 struct QueuedSet {
@@ -226,7 +226,7 @@ impl CommitBatch {
         for set in &std::mem::take(&mut self.sets) {
             // A set that may use the disk reserve must not fail because it was batched with sets
             // that may not.
-            let result = if retry_alone && set.reserve_quarters() > 0 {
+            let result = if retry_alone && set.reserve_share() > ReserveShare::None {
                 write(store, std::slice::from_ref(set), self.completions[0].durability)
             } else {
                 result.clone()

@@ -12,7 +12,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::model::limits;
-use crate::ports::store::{DiskSpace, StoreError, WriteSet};
+use crate::ports::store::{DiskSpace, ReserveShare, StoreError, WriteSet};
 
 #[derive(Debug, Clone, Copy)]
 struct Reading {
@@ -77,8 +77,8 @@ impl DiskReserve {
     /// Admits a write, or rejects it with [`StoreError::DiskFull`].
     pub(super) fn admit(&self, sets: &[WriteSet]) -> Result<(), StoreError> {
         let bytes: u64 = sets.iter().map(|set| set.size_bytes() as u64).sum();
-        let quarters = sets.iter().map(WriteSet::reserve_quarters).min().unwrap_or(0);
-        let reserve_bytes = self.reserve_bytes() - self.reserve_bytes() / 4 * quarters;
+        let share = sets.iter().map(WriteSet::reserve_share).min();
+        let reserve_bytes = share.unwrap_or(ReserveShare::None).floor(self.reserve_bytes());
         // `<`: a write that leaves exactly the reserve is allowed.
         let is_below_reserve =
             |reading: &Reading| reading.estimate_bytes().saturating_sub(bytes) < reserve_bytes;
@@ -137,11 +137,11 @@ impl DiskReserve {
     /// Checks that there is enough disk space to reopen the store after a failure. `bytes` is the
     /// amount that reopening may write.
     ///
-    /// The disk reserve exists for such cases, so only half of the reserve must be free. Log trims
+    /// The disk reserve exists for such cases, so only part of the reserve must be free. Log trims
     /// use the same threshold.
     pub(super) fn admit_recovery(&self, bytes: u64) -> Result<(), StoreError> {
         let free_bytes = self.free_bytes()?;
-        let needed_bytes = bytes.max(self.reserve_bytes() / 2);
+        let needed_bytes = bytes.max(ReserveShare::Trim.floor(self.reserve_bytes()));
         if free_bytes < needed_bytes {
             return Err(StoreError::DiskFull {
                 free_bytes,
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trim_may_use_half_of_the_reserve() {
+    fn a_trim_may_use_most_of_the_reserve() {
         let dir = tempfile::tempdir().unwrap();
         let reserve = DiskReserve::new(dir.path().to_owned(), 0);
         let free_bytes = reserve.free_bytes().unwrap();
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn urgent_write_may_use_a_quarter_of_the_reserve() {
+    fn urgent_write_may_use_part_of_the_reserve() {
         let dir = tempfile::tempdir().unwrap();
         let reserve = DiskReserve::new(dir.path().to_owned(), 0);
         let free_bytes = reserve.free_bytes().unwrap();
@@ -243,7 +243,7 @@ mod tests {
         reserve.set_reserve_bytes(free_bytes + free_bytes / 8);
         reserve.admit(std::slice::from_ref(&urgent)).unwrap();
         assert!(reserve.admit(&[set_with_size(1)]).is_err());
-        reserve.set_reserve_bytes(free_bytes + free_bytes / 2);
+        reserve.set_reserve_bytes(free_bytes * 3);
         assert!(reserve.admit(&[urgent]).is_err());
     }
 }

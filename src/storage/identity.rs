@@ -67,6 +67,7 @@ impl Identity {
     #[must_use]
     pub fn to_write_set(self) -> WriteSet {
         let mut set = WriteSet::new();
+        set.mark_admitted();
         set.put(Family::Meta, IDENTITY_KEY, &encode(&self));
         set
     }

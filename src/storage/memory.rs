@@ -14,7 +14,8 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::ports::store::{
-    Durability, Family, Page, PageBuilder, Store, StoreError, StoreView, Update, Visit, WriteSet,
+    Durability, Family, Page, PageBuilder, ReserveShare, Store, StoreError, StoreView, Update, Visit,
+    WriteSet,
 };
 
 type Rows = BTreeMap<Bytes, Bytes>;
@@ -149,8 +150,8 @@ impl MemoryStore {
         state.deferred.len() + usize::from(state.landed.is_some())
     }
 
-    /// Simulates a full disk. Writes fail with [`StoreError::DiskFull`] unless they may use the
-    /// disk reserve.
+    /// Simulates a full disk. Writes fail with [`StoreError::DiskFull`] unless they are essential
+    /// or free space.
     pub fn set_full(&self, full: bool) {
         self.state.lock().full = full;
     }
@@ -228,7 +229,7 @@ impl Store for MemoryStore {
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
         let mut state = self.state.lock();
-        let may_use_reserve = |set: &WriteSet| set.reserve_quarters() > 0;
+        let may_use_reserve = |set: &WriteSet| set.reserve_share() >= ReserveShare::Essential;
         if state.full && (sets.is_empty() || !sets.iter().all(may_use_reserve)) {
             return Err(StoreError::DiskFull {
                 free_bytes: 0,

@@ -23,6 +23,7 @@ pub mod group_split;
 mod identity;
 #[cfg(any(test, feature = "testing"))]
 mod memory;
+pub mod missing_manifests;
 pub mod new_references;
 mod node_chunks;
 pub mod pack_catalog;

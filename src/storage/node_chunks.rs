@@ -23,24 +23,24 @@ use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::missing_chunks::MissingChunks;
 use crate::model::object::ChunkId;
-use crate::model::partition_set::PartitionSet;
-use crate::model::quarantine::{Evidence, HeldChunk, Uptime};
+use crate::model::quarantine::{Evidence, HeldChunk, Release, Uptime};
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
 use crate::ports::clock::Clock;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet, commit};
-use crate::storage::chunk_demand::{DemandReader, is_expanded, unexpanded_partitions};
+use crate::storage::chunk_demand::{DemandReader, is_expanded, unexpanded_manifests};
 use crate::storage::chunk_references::{
     ReferenceStatus, Referrers, needed_by, reference_key, referenced_after,
 };
 use crate::storage::chunk_sweeps::ChunkSweeps;
 use crate::storage::database::Database;
+use crate::storage::missing_manifests::{ManifestAges, MissingManifests};
 use crate::storage::new_references::ReferenceQueue;
 use crate::storage::pack_catalog::PackCatalog;
 use crate::storage::partition::ReadError;
 use crate::storage::quarantine::Quarantine;
 use crate::wire::keys::references::Referrer;
 use crate::wire::manifest;
-use crate::wire::values::{encode_held_chunk, encode_unused_since};
+use crate::wire::values::encode_held_chunk;
 
 /// Maximum number of index changes per write set. Sets this small are accepted even on a full disk
 /// ([`WriteSet::is_trim`]).
@@ -56,6 +56,8 @@ pub struct Garbage {
     is_manifest: bool,
     /// Start of the quarantine, if no committed change has released the chunk.
     held_since: Option<Uptime>,
+    /// Whether the chunk may be listed in a manifest that is missing on this node.
+    pub may_be_listed: bool,
 }
 
 /// The result of checking a page of chunks against the reference index.
@@ -84,11 +86,11 @@ impl GarbageScan {
                 }
                 continue;
             }
-            let unused_since = status.unused_since.unwrap_or(now);
-            let is_new = status.unused_since.is_none();
+            let unused_since = status.plausible_since(now).unwrap_or(now);
+            let is_new = status.plausible_since(now).is_none();
             if status.is_released && (is_new || status.held_since.is_some()) {
                 scan.changes
-                    .push(unused_marker(Some(encode_unused_since(unused_since))));
+                    .push(unused_marker(Some(status.release_marker(unused_since))));
             } else if is_new {
                 let held = HeldChunk {
                     since: uptime,
@@ -101,6 +103,7 @@ impl GarbageScan {
                     id: chunk,
                     is_manifest: status.is_manifest,
                     held_since: status.held_since.filter(|_| !status.is_released),
+                    may_be_listed: !status.is_deleted,
                 });
             }
         }
@@ -120,6 +123,7 @@ pub struct NodeChunks {
     /// State of the sweeps that remove unreferenced chunks before their grace period ends.
     pub sweeps: ChunkSweeps,
     pub quarantine: Quarantine,
+    manifest_ages: Mutex<ManifestAges>,
     backlog: Mutex<MissingChunks>,
 }
 
@@ -141,6 +145,7 @@ impl NodeChunks {
             manifests: RwLock::new(()),
             new_references: ReferenceQueue::default(),
             sweeps: ChunkSweeps::default(),
+            manifest_ages: Mutex::default(),
             backlog: Mutex::default(),
         }
     }
@@ -297,23 +302,63 @@ impl NodeChunks {
         Ok(ChunkPage { ids, next })
     }
 
-    /// Returns the partitions with a row whose manifest has not arrived. The reference index is
+    /// Returns the referenced manifests that have not arrived. The reference index is
     /// missing the chunks that such a manifest lists.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
-    pub async fn incomplete_partitions(&self) -> Result<PartitionSet, ChunkError> {
+    pub async fn missing_manifests(&self) -> Result<MissingManifests, ChunkError> {
         // Exclude the removal of manifest references.
         let _guard = self.manifests.read().await;
-        let reading = self.read_index(|store| unexpanded_partitions(store).map_err(store_error));
-        let (partitions, obsolete) = reading.await?;
+        let reading = self.read_index(|store| unexpanded_manifests(store).map_err(store_error));
+        let (unexpanded, obsolete) = reading.await?;
         for keys in obsolete.chunks(CHANGES_PER_WRITE) {
             let mut set = WriteSet::new();
             keys.iter().for_each(|key| set.delete(Family::Chunks, key));
             // An obsolete marker is harmless, and the next call tries again.
             let _ = self.write(set, Durability::Deferred).await;
         }
-        Ok(partitions)
+        Ok(self.manifest_ages.lock().observe(unexpanded, self.clock.tick()))
+    }
+
+    /// Returns the release record of each chunk that has one and is unreferenced on this node.
+    /// Starts the grace period of newly released chunks.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn releases(
+        &self,
+        ids: Vec<ChunkId>,
+        now: WallTime,
+    ) -> Result<Vec<Option<Release>>, ChunkError> {
+        let read = move |store: &dyn Store| {
+            let mut changes = Vec::new();
+            let mut releases = Vec::new();
+            for id in ids {
+                let status = ReferenceStatus::read(store, &id)?;
+                let is_released = status.is_released && !status.has_owner;
+                let since = status
+                    .plausible_since(now)
+                    .filter(|_| status.held_since.is_none());
+                if is_released && since.is_none() {
+                    changes.push((
+                        reference_key(id, Referrer::Unreferenced),
+                        Some(status.release_marker(now)),
+                    ));
+                } else if status.has_owner && status.unused_since.is_some() {
+                    changes.push((reference_key(id, Referrer::Unreferenced), None));
+                }
+                let age_ms = now.millis_since(since.unwrap_or(now));
+                releases.push(is_released.then_some(Release {
+                    age_ms,
+                    is_deleted: status.is_deleted,
+                }));
+            }
+            Ok((changes, releases))
+        };
+        let (changes, releases) = self.read_index(read).await?;
+        self.apply_changes(changes).await?;
+        Ok(releases)
     }
 
     /// Removes the replicas among `ids` that are unpinned, are covered by a pack, and were last put
@@ -455,9 +500,10 @@ impl NodeChunks {
 
     #[must_use]
     pub fn is_quarantined(&self, chunk: &Garbage) -> bool {
-        chunk
-            .held_since
-            .is_some_and(|since| !self.quarantine.has_expired(since))
+        chunk.may_be_listed
+            || chunk
+                .held_since
+                .is_some_and(|since| !self.quarantine.has_expired(since))
     }
 
     /// Removes the quarantined chunks from `garbage`, except for those that were put since the
@@ -478,7 +524,7 @@ impl NodeChunks {
                 .next()
                 .flatten()
                 .is_some_and(|info| recent.contains(&info.age));
-            is_recent || !self.is_quarantined(chunk)
+            (is_recent && !chunk.may_be_listed) || !self.is_quarantined(chunk)
         });
         Ok(())
     }
@@ -581,7 +627,13 @@ impl NodeChunks {
     ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
         let uptime = self.quarantine.now();
         let read = move |store: &dyn Store| GarbageScan::run(store, ids, grace, now, uptime);
-        let GarbageScan { changes, garbage } = self.read_index(read).await?;
+        let GarbageScan { changes, mut garbage } = self.read_index(read).await?;
+        if garbage.iter().any(|chunk| chunk.may_be_listed) {
+            let owners = self.missing_manifests().await?.owners;
+            for chunk in &mut garbage {
+                chunk.may_be_listed &= owners.contains(&chunk.id.owner());
+            }
+        }
         if !changes.is_empty() {
             self.quarantine.save_uptime().await;
         }

@@ -34,7 +34,7 @@ use super::rocks_view::Views;
 use super::torn_tail;
 use crate::model::limits;
 use crate::ports::store::{
-    DiskSpace, Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet,
+    DiskSpace, Durability, Family, ReserveShare, Store, StoreError, StoreView, Update, Visit, WriteSet,
 };
 use crate::wire::keys::row::KeyRange;
 
@@ -284,13 +284,26 @@ impl RocksStore {
         self.recover().map(drop)
     }
 
+    fn is_full(&self) -> bool {
+        matches!(self.reserve.check(0), Err(StoreError::DiskFull { .. }))
+    }
+
     fn compact_deletions(&self) -> Result<(), StoreError> {
         let free_bytes = self.reserve.free_bytes()?;
         // A flush needs a writable database, and may use the same part of the reserve as a trim.
-        if self.needs_reopen.load(Ordering::Acquire) || free_bytes < self.reserve.reserve_bytes() / 2 {
+        if self.needs_reopen.load(Ordering::Acquire)
+            || free_bytes < ReserveShare::Trim.floor(self.reserve.reserve_bytes())
+        {
             return Ok(());
         }
-        let compacted = self.deletions.compact(&*self.engine()?, free_bytes);
+        // Deletes fill the write-ahead log, which must not exhaust their share of the reserve.
+        let has_large_log = || rocks_open::reopening_bytes(&self.dir) >= self.reserve.reserve_bytes() / 8;
+        let compacted = if self.is_full() && (self.deletions.has_freed_rows() || has_large_log()) {
+            self.clear_out_of_space_state()?;
+            self.deletions.compact_full_disk(&*self.engine()?, free_bytes)
+        } else {
+            self.deletions.compact(&*self.engine()?, free_bytes)
+        };
         self.reserve.invalidate_reading();
         compacted.map_err(|error| rocks_errors::from_read(&self.dir, &error))
     }
@@ -444,8 +457,7 @@ impl Store for RocksStore {
     }
 
     fn reclaim(&self) -> Result<(), StoreError> {
-        let is_full = matches!(self.reserve.check(0), Err(StoreError::DiskFull { .. }));
-        if !is_full || !self.has_trimmed.load(Ordering::Acquire) {
+        if !self.is_full() || !self.has_trimmed.load(Ordering::Acquire) {
             return self.compact_deletions();
         }
         // The last reopen may have failed, and a full disk rejects the writes that would retry it.

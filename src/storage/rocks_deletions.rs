@@ -16,6 +16,10 @@ use crate::ports::store::{Family, Update, WriteSet};
 const DELETIONS_MIN: u64 = 1024;
 /// Size of deleted rows that is worth a flush, regardless of their number.
 const FREED_BYTES_MIN: u64 = 16 * 1024 * 1024;
+/// Size of deleted rows that is worth a compaction on a full disk: about one value of maximum size.
+const FULL_DISK_FREED_BYTES_MIN: u64 = 1024 * 1024;
+/// RocksDB's default limit on the input of one compaction, which is 25 files.
+const DEFAULT_STEP_BYTES: u64 = 25 * 64 * 1024 * 1024;
 /// A family is compacted once its keys or bytes are at most this many times the deleted keys or
 /// bytes, which bounds the write amplification of these compactions.
 const SIZE_PER_DELETION_MAX: u64 = 4;
@@ -103,8 +107,7 @@ impl Deletions {
             let is_truncated_log =
                 LOG_FAMILIES.contains(&family) && self.is_truncated[family as usize].load(Ordering::Relaxed);
             let is_due = has_many_keys || has_many_bytes || (has_ended && is_truncated_log);
-            // The output of a compaction can be as large as its input.
-            if is_due && bytes < free_bytes {
+            if is_due {
                 due.push(family);
             }
         }
@@ -119,10 +122,61 @@ impl Deletions {
             options.set_exclusive_manual_compaction(false);
             // A file can reach the last level with its markers, by a move without a rewrite.
             options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-            db.compact_range_cf_opt(handle(db, family), None::<&[u8]>, None::<&[u8]>, &options);
+            compact_within(db, family, None, &options, free_bytes)?;
         }
         Ok(())
     }
+
+    /// Frees the write-ahead log and the space of deleted rows, however small their share is.
+    pub(super) fn compact_full_disk(&self, db: &DB, free_bytes: u64) -> Result<(), rocksdb::Error> {
+        for family in Family::ALL {
+            db.flush_cf(handle(db, family))?;
+        }
+        if self.has_freed_rows() {
+            let freed = &self.bytes[Family::Rows as usize];
+            freed.unflushed.store(0, Ordering::Relaxed);
+            freed.flushed.store(0, Ordering::Relaxed);
+            self.log_rounds.store(LOG_ROUNDS, Ordering::Relaxed);
+            let mut options = CompactOptions::default();
+            options.set_exclusive_manual_compaction(false);
+            compact_within(db, Family::Rows, None, &options, free_bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether enough rows were deleted to justify a compaction on a full disk.
+    pub(super) fn has_freed_rows(&self) -> bool {
+        let freed = &self.bytes[Family::Rows as usize];
+        freed.unflushed() + freed.flushed.load(Ordering::Relaxed) >= FULL_DISK_FREED_BYTES_MIN
+    }
+}
+
+/// Compacts a range of stored keys, or a whole family. A compaction deletes its input only after
+/// writing its output, so a large family is compacted in steps of a quarter of `free_bytes`.
+pub(super) fn compact_within(
+    db: &DB,
+    family: Family,
+    range: Option<(&[u8], &[u8])>,
+    options: &CompactOptions,
+    free_bytes: u64,
+) -> Result<(), rocksdb::Error> {
+    let set_step = |bytes: u64| {
+        db.set_options_cf(
+            handle(db, family),
+            &[("max_compaction_bytes", &bytes.to_string())],
+        )
+    };
+    let step_bytes = free_bytes / 4;
+    let is_tight = step_bytes < property(db, family, "rocksdb.live-sst-files-size")?.min(DEFAULT_STEP_BYTES);
+    if is_tight {
+        set_step(step_bytes)?;
+    }
+    let (from, to) = range.unzip();
+    db.compact_range_cf_opt(handle(db, family), from, to, options);
+    if is_tight {
+        set_step(DEFAULT_STEP_BYTES)?;
+    }
+    Ok(())
 }
 
 fn property(db: &DB, family: Family, name: &str) -> Result<u64, rocksdb::Error> {

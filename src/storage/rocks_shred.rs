@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile};
 
 use super::rocks_codec::Codec;
+use super::rocks_deletions::compact_within;
 use super::rocks_errors;
 use super::rocks_open::handle;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
@@ -57,6 +58,7 @@ impl Shredder<'_> {
     /// Deletes a key of `bytes` bytes that never exists.
     fn pad(&self, bytes: usize) -> Result<(), StoreError> {
         let mut set = WriteSet::new();
+        set.mark_admitted();
         set.delete(Family::Staging, &vec![u8::MAX; bytes]);
         self.store.write(&[set], Durability::Synced)
     }
@@ -84,9 +86,12 @@ impl Shredder<'_> {
         options.set_exclusive_manual_compaction(false);
         // By default, a file that is already in the last level is not rewritten.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        let (from, to) = range.unzip();
-        self.db
-            .compact_range_cf_opt(handle(self.db, family), from, to, &options);
+        let range = range.as_ref().map(|(from, to)| (&from[..], &to[..]));
+        let free_bytes = self
+            .store
+            .disk_space()
+            .map_or(u64::MAX, |space| space.available_bytes);
+        compact_within(self.db, family, range, &options, free_bytes).map_err(|error| self.error(error))?;
         // A manual compaction returns no status, and is canceled silently at shutdown.
         match self.live_files(|_| true)?.is_disjoint(&inputs) {
             true => Ok(()),

@@ -25,6 +25,9 @@ pub trait GroupLiveness: Send + Sync {
 
     /// Returns the nodes that are unreachable from this node, and the affected partitions.
     fn suspected_failures(&self) -> SuspectedFailures;
+
+    /// Returns the partitions that have a reachable quorum only with the help of `nodes`.
+    fn partitions_needing(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<PartitionId>;
 }
 
 /// Unreachable nodes and the partitions that have lost quorum as a result.
@@ -93,6 +96,8 @@ pub struct GroupTable {
     /// Source of lease and reachability information from the Raft groups. If unset, the table alone
     /// determines leadership.
     oracle: OnceLock<Box<dyn GroupLiveness>>,
+    /// See [`Self::needs_full_node`].
+    needing_full_nodes: Mutex<BTreeSet<PartitionId>>,
     /// Event counters for the groups.
     pub counts: GroupCounts,
 }
@@ -125,6 +130,7 @@ impl GroupTable {
             split_level: AtomicU8::new(0),
             is_expelled: AtomicBool::new(false),
             has_current_configurations: AtomicBool::new(false),
+            needing_full_nodes: Mutex::default(),
             oracle: OnceLock::new(),
             counts: GroupCounts::default(),
         }
@@ -305,6 +311,18 @@ impl GroupTable {
     /// Installs the source of lease and reachability information. Later calls are ignored.
     pub(crate) fn set_oracle(&self, oracle: Box<dyn GroupLiveness>) {
         let _ = self.oracle.set(oracle);
+    }
+
+    /// Records the other nodes whose data disks are full.
+    pub(crate) fn set_full_nodes(&self, nodes: &BTreeSet<NodeId>) {
+        let oracle = self.oracle.get().filter(|_| !nodes.is_empty());
+        let partitions = oracle.map(|oracle| oracle.partitions_needing(nodes));
+        *self.needing_full_nodes.lock() = partitions.unwrap_or_default();
+    }
+
+    /// Returns whether every reachable quorum of a partition includes a node with a full data disk.
+    pub(crate) fn needs_full_node(&self, partition: PartitionId) -> bool {
+        self.needing_full_nodes.lock().contains(&partition)
     }
 
     /// Returns the unreachable nodes of the region. The result is empty if no Raft groups are

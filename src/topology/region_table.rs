@@ -167,6 +167,7 @@ impl RegionTable {
 
     fn write(&self, list: &RegionList) -> oneshot::Receiver<Result<(), StoreError>> {
         let mut set = WriteSet::new();
+        set.mark_admitted();
         set.put(Family::Meta, &meta::region_list(), &encode_region_list(list));
         self.parts.database.submit(set, Durability::Synced)
     }

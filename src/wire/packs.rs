@@ -1,16 +1,17 @@
 //! Formats of the pack catalog, and the requests with which a region's nodes maintain packs.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::model::chunk::ChunkId;
+use crate::model::chunk::{ChunkId, ChunkOwner};
 use crate::model::limits;
 use crate::model::pack::{PackChange, PackDescription, Shard, ShardId};
 use crate::model::partition_set::PartitionSet;
-use crate::model::quarantine::QuarantineAction;
+use crate::model::quarantine::{QuarantineAction, Release};
 use crate::model::storage_class::{Demand, Tier};
 use crate::wire::codec::{self, DecodeError};
 
@@ -60,6 +61,13 @@ pub enum PackRequest {
     Evidence(Vec<ChunkId>),
     /// Returns a [`QuarantineReport`](crate::model::quarantine::QuarantineReport).
     Quarantine(QuarantineAction),
+    /// Like `Survey`, but returns a [`ReleaseSurvey`].
+    SurveyReleases {
+        chunks: Vec<ChunkId>,
+        is_linearizable: bool,
+    },
+    /// Returns the node's [`Reclaimable`](crate::model::storage_report::Reclaimable) space.
+    Reclaimable,
 }
 
 impl PackRequest {
@@ -74,8 +82,14 @@ impl PackRequest {
             }
             Self::ReadShard(_, range) => !range.is_empty() && range.end as usize <= limits::SHARD_BYTES_MAX,
             Self::ProbeShards(shards) => shards.len() <= limits::CHUNK_PAGE_MAX,
-            Self::Survey { chunks, .. } | Self::Evidence(chunks) => chunks.len() <= limits::CHUNK_PAGE_MAX,
-            Self::DeleteShard(_) | Self::Report | Self::ListShards(_) | Self::Quarantine(_) => true,
+            Self::Survey { chunks, .. } | Self::SurveyReleases { chunks, .. } | Self::Evidence(chunks) => {
+                chunks.len() <= limits::CHUNK_PAGE_MAX
+            }
+            Self::DeleteShard(_)
+            | Self::Report
+            | Self::Reclaimable
+            | Self::ListShards(_)
+            | Self::Quarantine(_) => true,
         }
     }
 }
@@ -87,4 +101,16 @@ pub struct Survey {
     pub complete: PartitionSet,
     /// One entry per requested chunk.
     pub demands: Vec<Demand>,
+}
+
+/// A [`Survey`] that also explains the unreferenced chunks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReleaseSurvey {
+    pub survey: Survey,
+    /// The partitions that are complete except for lost manifests.
+    pub settled: PartitionSet,
+    /// The owners of the lost manifests.
+    pub lost_owners: BTreeSet<ChunkOwner>,
+    /// One entry per requested chunk. The age is zero while a backup may need the chunk.
+    pub releases: Vec<Option<Release>>,
 }

@@ -1,6 +1,10 @@
 //! Clock skew affects only which concurrent write wins. Replication is not delayed, and values
 //! expire at the same time in all regions.
 
+use std::time::Duration;
+
+use tokio::time::sleep;
+
 use crate::harness::{Cluster, check, wait_until};
 
 /// Clock offset that exceeds the TTL of the long-lived values.
@@ -61,4 +65,33 @@ async fn clock_skew_does_not_affect_replication_or_expiry() {
     us.wait_for_state("healthy").await;
     ap.wait_for_state("healthy").await;
     cluster.stop_and_verify().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_clock_of_a_single_node_destroys_no_value() {
+    /// Covers several purge rounds, and the first checkpoint of the clock.
+    const RUNNING_TIME: Duration = Duration::from_secs(3);
+    let tables = "[storage]\npurge_interval_ms = 200\n";
+    let cluster = Cluster::builder()
+        .regions(1)
+        .nodes(1)
+        .tables(tables)
+        .start()
+        .await;
+    let node = cluster.us();
+    let put = async |key: &str| {
+        let path = format!("/v1/data/shop/registers/{key}?ttl_seconds={LONG_SECONDS}");
+        node.call("PUT", &path, "value").await.expect(204);
+    };
+    put("before").await;
+    sleep(RUNNING_TIME).await;
+    node.stop().await;
+    node.start_with(&["--clock-offset-ms", BEHIND_MS]).await;
+    put("slow").await;
+    node.stop().await;
+    node.start_with(&["--clock-offset-ms", AHEAD_MS]).await;
+    sleep(RUNNING_TIME).await;
+    node.stop().await;
+    node.start().await;
+    assert_eq!(node.keys("shop").await, ["before", "slow"]);
 }

@@ -1,13 +1,15 @@
 //! On a full disk, writes are rejected and reads continue. Writes resume without a restart once
-//! space is freed.
+//! space is freed, which deletes can do.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use futures_util::future::join_all;
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, Load, wait_until};
+use crate::harness::{Cluster, Load, atoll, check, free_port, wait_until};
+use crate::nodes::wait_until_writable;
 
 /// Bytes that the node keeps free on its volume.
 const RESERVE: u64 = 8 * 1024 * 1024;
@@ -161,4 +163,220 @@ async fn full_disk_rejects_writes_and_recovers_without_restart() {
         all.assert_matches(region).await;
     }
     cluster.stop_and_verify().await;
+}
+
+const MIB: u64 = 1024 * 1024;
+
+/// One region in which each node has a small volume.
+struct SmallRegion {
+    cluster: Cluster,
+    volumes: Vec<Volume>,
+    client: reqwest::Client,
+    bucket: String,
+}
+
+/// Returns incompressible data that depends on `name`.
+fn content(name: &str) -> Vec<u8> {
+    let mut bytes = vec![0; 1_000_000];
+    blake3::Hasher::new()
+        .update(name.as_bytes())
+        .finalize_xof()
+        .fill(&mut bytes);
+    bytes
+}
+
+impl SmallRegion {
+    const RESERVE: u64 = 24 * MIB;
+
+    /// Starts the region with additional lines for the tables `[storage]` and `[[region]]`.
+    async fn start(nodes: usize, storage: &str, region: &str) -> Option<Self> {
+        let volumes: Vec<Volume> = (0..nodes)
+            .map(|_| Volume::mount(96 * MIB))
+            .collect::<Option<_>>()?;
+        let tables = format!(
+            "[storage]\ndisk_reserve_bytes = {}\nmemtable_bytes = 4194304\n{storage}",
+            Self::RESERVE
+        );
+        let cluster = Cluster::builder()
+            .regions(1)
+            .nodes(nodes)
+            .partitions(4)
+            .tables(&tables)
+            .prepare()
+            .await;
+        let mut bucket = String::new();
+        for (node, volume) in cluster.nodes().iter().zip(&volumes) {
+            let address = format!("127.0.0.1:{}", free_port());
+            let quic = format!("quic = \"127.0.0.1:{}\"\n", node.port);
+            node.edit_config(|text| {
+                text.replace(&quic, &format!("{quic}s3 = '{address}'\n"))
+                    .replace("[[region]]\n", &format!("[[region]]\n{region}"))
+            });
+            node.set_data(&volume.path().join("data"));
+            bucket = format!("http://{address}/photos");
+        }
+        join_all(cluster.nodes().iter().map(|node| node.start())).await;
+        wait_until_writable(&cluster.nodes()[0]).await;
+        let client = cluster.nodes()[0].client.clone();
+        let region = Self {
+            cluster,
+            volumes,
+            client,
+            bucket,
+        };
+        region.run(&["bucket", "create", "photos"]);
+        Some(region)
+    }
+
+    fn run(&self, arguments: &[&str]) {
+        let node = self.cluster.nodes().last().unwrap();
+        atoll(&[arguments, &["--endpoint", &node.url()]].concat()).expect(0);
+    }
+
+    async fn put(&self, url: &str) -> Result<(), String> {
+        let response = self
+            .client
+            .put(url)
+            .body(content(url))
+            .send()
+            .await
+            .map_err(|error| error.to_string())?;
+        check(
+            response.status().is_success(),
+            response.text().await.unwrap_or_default(),
+        )
+    }
+
+    /// Writes values until one is rejected, and returns their URLs. Leaves no room for small writes.
+    async fn fill(&self, prefix: &str) -> Vec<String> {
+        let mut urls = Vec::new();
+        let error = loop {
+            let url = format!("{prefix}{}", urls.len());
+            match self.put(&url).await {
+                Ok(()) => urls.push(url),
+                Err(error) => break error,
+            }
+        };
+        assert!(
+            error.contains("disk full"),
+            "after {} values: {error}",
+            urls.len()
+        );
+        self.use_up_space();
+        urls
+    }
+
+    fn use_up_space(&self) {
+        for volume in &self.volumes {
+            volume.fill_leaving(Self::RESERVE - MIB);
+        }
+    }
+
+    /// Deletes every third value, so that all files stay mostly live. Then checks that a write
+    /// succeeds and that the other values are intact.
+    async fn delete_some(&self, urls: &[String]) {
+        self.cluster.nodes()[0].wait_for_state("unhealthy").await;
+        for url in urls.iter().step_by(3) {
+            let response = self.client.delete(url).send().await.unwrap();
+            let status = response.status();
+            assert_eq!(status, 204, "{url}: {:?}", response.text().await);
+        }
+        self.wait_for_space().await;
+        for url in urls.chunks(3).flat_map(|urls| &urls[1..]) {
+            let response = self.client.get(url).send().await.unwrap();
+            assert!(response.bytes().await.unwrap() == content(url), "{url}");
+        }
+    }
+
+    /// Waits until every node has room for a few values, and writes one.
+    async fn wait_for_space(&self) {
+        let url = format!("{}/v1/data/probe/registers/k", self.cluster.nodes()[0].url());
+        wait_until("the space returns", async || {
+            for volume in &self.volumes {
+                let space = rustix::fs::statvfs(volume.path()).unwrap();
+                let free = space.f_bavail * space.f_frsize;
+                check(free > Self::RESERVE + 6 * MIB, format!("{free} bytes are free"))?;
+            }
+            self.put(&url).await
+        })
+        .await;
+    }
+}
+
+/// The segment's live data exceeds the free space, as in seaweedfs/seaweedfs#6764, and its garbage
+/// is below the usual threshold, as in seaweedfs/seaweedfs#1623.
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_objects_frees_a_full_disk() {
+    let Some(region) = SmallRegion::start(1, "", "").await else {
+        return;
+    };
+    let urls = region.fill(&format!("{}/a", region.bucket)).await;
+    region.delete_some(&urls).await;
+    region.cluster.stop_and_verify().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for log truncation and compaction"]
+async fn deleting_records_frees_a_full_disk() {
+    for nodes in [1, 3] {
+        let Some(region) = SmallRegion::start(nodes, "", "").await else {
+            return;
+        };
+        let node = &region.cluster.nodes()[0];
+        let urls = region
+            .fill(&format!("{}/v1/data/shop/registers/a", node.url()))
+            .await;
+        for number in 0..urls.len() {
+            node.delete(&format!("a{number}")).await.expect(204);
+        }
+        region.wait_for_space().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "fills the disks six times"]
+async fn deletes_erasures_and_drops_free_a_full_disk() {
+    for nodes in [3, 1] {
+        let Some(region) = SmallRegion::start(nodes, "", "").await else {
+            return;
+        };
+        let urls = region.fill(&format!("{}/a", region.bucket)).await;
+        region.delete_some(&urls).await;
+        region.fill(&format!("{}/b", region.bucket)).await;
+        region.run(&["erase", "prefix", "photos", "a", "--yes"]);
+        region.wait_for_space().await;
+        region.fill(&format!("{}/c", region.bucket)).await;
+        region.run(&["namespace", "drop", "photos", "--yes"]);
+        region.wait_for_space().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for packing and for a short grace period"]
+async fn deleting_packed_objects_frees_a_full_disk() {
+    let storage = "pack_after_ms = 500\npack_interval_ms = 300\n";
+    let Some(region) = SmallRegion::start(3, storage, "erasure_coding = '2+1'\n").await else {
+        return;
+    };
+    let urls: Vec<String> = (0..54)
+        .map(|number| format!("{}/{number}", region.bucket))
+        .collect();
+    for batch in urls.chunks(6) {
+        for url in batch {
+            region.put(url).await.unwrap();
+        }
+        for node in region.cluster.nodes() {
+            wait_until("the replicas are released", async || {
+                let page = node.call("GET", "/metrics", "").await.text();
+                let line = page
+                    .lines()
+                    .find(|line| line.starts_with("atoll_chunks_bytes"))
+                    .unwrap();
+                check(line.ends_with(" 0"), line)
+            })
+            .await;
+        }
+    }
+    region.use_up_space();
+    region.delete_some(&urls).await;
 }

@@ -156,3 +156,10 @@ pub const PACK_QUEUE_MAX: usize = 65_536;
 /// Maximum number of concurrent reconstructions for client reads. Each holds up to a megabyte per
 /// shard, twice.
 pub const RECONSTRUCTIONS_MAX: usize = 8;
+
+/// Number of garbage collection passes per grace period. An unreferenced chunk is removed within
+/// two passes after its grace period ends. A pass takes a few microseconds per chunk.
+pub const GC_PASSES_PER_GRACE_PERIOD: u32 = 8;
+/// Minimum time for which a chunk must be unreferenced before it is removed early. Gives a reader
+/// that has just looked up the object time to pin the chunk. Writes are safe without this delay.
+pub const UNREFERENCED_MS_MIN: u64 = 1000;

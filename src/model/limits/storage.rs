@@ -36,7 +36,7 @@ pub const DISK_STALL_MS: u64 = 5_000;
 /// would otherwise make leadership flap.
 pub const DISK_STABILIZATION_MS: u64 = 30_000;
 
-/// Maximum size of a write set that is treated as cleanup of old data. Cleanup writes may use half
+/// Maximum size of a write set that is treated as cleanup of old data. Cleanup writes may use most
 /// of the reserved disk space. The limit fits a range deletion and a few cursor updates, but not a
 /// batch of commits.
 pub const TRIM_BYTES_MAX: usize = 16 * 1024;
@@ -127,6 +127,9 @@ pub const CHUNK_PAGE_MAX: usize = 1024;
 /// Maximum number of chunks removed per batch. Each needs a few microseconds of index and reference
 /// lookups, during which chunk writes are blocked.
 pub const CHUNK_REMOVALS_MAX: usize = 64;
+/// When space is low, a segment or pack is rewritten once one part in this many is garbage. Bounds
+/// the bytes copied per byte freed.
+pub const LOW_SPACE_GARBAGE_DIVISOR: u64 = 32;
 /// Maximum number of segments per compaction, totaling 2 GiB.
 pub const CHUNK_COMPACTION_SEGMENTS_MAX: usize = 8;
 /// Maximum number of chunks that one compaction moves. Their locations take 5 MB of memory. The

@@ -11,7 +11,7 @@ use crate::node::wiring::coordinator::Coordinator;
 use crate::node::wiring::handles::Handles;
 use crate::objects::{
     ChunkPuller, ChunkReplicas, ChunkScrubber, Expirer, GarbageCollector, Lifecycle, Objects,
-    OrphanedUploads, RecordExecutor, Reservations, SteadyClock, Sweeper, Uploader,
+    OrphanedUploads, RecordExecutor, Reservations, Sweeper, Uploader,
 };
 use crate::supervision::Supervisor;
 
@@ -77,11 +77,12 @@ pub(crate) fn start(
     puller.start(supervisor);
     garbage_collector(node, coordinator, cluster.objects.garbage_grace).start(supervisor);
     let sweeper = Arc::new(Sweeper {
-        clock: SteadyClock::new(Arc::clone(&node.clock)),
+        clock: Arc::clone(&node.clock),
         chunks: Arc::clone(&node.chunks),
         replicator: Arc::clone(&coordinator.chunk_replicator),
         quotas: Arc::clone(&node.quotas),
         writer: Arc::clone(&coordinator.writer),
+        region: Arc::clone(&coordinator.local_chunks.packs.region),
         running: RwLock::default(),
     });
     Arc::clone(&sweeper).start(supervisor);
@@ -102,7 +103,7 @@ pub(crate) fn garbage_collector(
         consumers: Arc::clone(&node.consumers),
         identity: node.identity,
         grace,
-        clock: SteadyClock::new(Arc::clone(&node.clock)),
+        clock: Arc::clone(&node.clock),
         chunks: Arc::clone(&node.chunks),
         replicator: Arc::clone(&coordinator.chunk_replicator),
         groups: Arc::clone(&node.groups),

@@ -33,6 +33,7 @@ pub(crate) fn build(
         stats: Arc::clone(&node.storage_stats),
         conditions: Arc::clone(&node.conditions),
         raft,
+        consumers: Arc::clone(&node.consumers),
         system: partitions[usize::from(SYSTEM_PARTITION.0)].clone().into(),
         outages: parking_lot::Mutex::default(),
         levels: Arc::clone(&node.peers.levels),
@@ -50,6 +51,10 @@ pub(crate) fn start(node: &Handles, reader: &Arc<PackReader>, supervisor: &Super
             .placements
             .register(parent.id.name, &node.storage_stats);
     }
-    let (quotas, consumers) = (Arc::clone(&node.quotas), Arc::clone(&node.consumers));
-    packs::start(reader, quotas, consumers, Arc::clone(&node.entropy), supervisor)
+    packs::start(
+        reader,
+        Arc::clone(&node.quotas),
+        Arc::clone(&node.entropy),
+        supervisor,
+    )
 }

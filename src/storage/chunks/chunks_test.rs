@@ -373,7 +373,7 @@ async fn check_reports_corruption_and_wrong_counts() {
     );
 }
 
-/// New chunks may not use the disk reserve, but removal and compaction may use half of it.
+/// New chunks may not use the disk reserve, but removal and compaction may use most of it.
 #[tokio::test]
 async fn full_disk_rejects_puts_but_allows_removal_and_compaction() {
     let data = tempfile::tempdir().unwrap();
@@ -500,4 +500,30 @@ async fn old_segments_are_encrypted_and_modified_chunks_are_rejected() {
     );
     let error = chunks.get(ids[0]).await.unwrap_err();
     assert!(error.to_string().contains("authentication failed"), "{error}");
+}
+
+#[tokio::test]
+async fn corrupt_chunk_does_not_keep_removed_chunks_in_its_segment() {
+    let harness = FileHarness::new();
+    let chunks = harness.chunks();
+    let mut ids = Vec::new();
+    for number in 0..3 {
+        ids.push(chunks.put(sample_bytes(number, 1000).into()).await.unwrap());
+    }
+    harness.corrupt(&ids[1]);
+    chunks
+        .remove(&[ids[0], ids[2]], Duration::ZERO, unused())
+        .await
+        .unwrap();
+    chunks.shred().await.unwrap();
+    let file = fs::read(segment_path(
+        harness.data.path(),
+        locate(&harness.store, &ids[1]).segment,
+    ))
+    .unwrap();
+    let is_in_file = |number| {
+        let bytes = sample_bytes(number, 1000);
+        file.windows(999).any(|window| *window == bytes[1..])
+    };
+    assert_eq!([0, 1, 2].map(is_in_file), [false, true, false]);
 }

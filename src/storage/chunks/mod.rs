@@ -62,6 +62,12 @@ const REWRITTEN_SEGMENTS_MAX: usize = 16;
 /// Number of segments that are moved off a draining disk between checks for lost segments.
 const DRAINED_SEGMENTS_MAX: usize = 4;
 
+/// Free space that compaction needs on a full disk. Exceeds the stored size of any chunk.
+const TRUNCATION_STEP_BYTES: u64 = 2 * limits::CHUNK_BYTES_MAX as u64;
+
+/// A chunk and its index entry.
+type Located = (ChunkId, ChunkLocation);
+
 /// File-backed chunk store of one engine. Flushes queued writes on drop.
 pub struct FileChunks {
     reader: Arc<Reader>,
@@ -266,8 +272,11 @@ impl FileChunks {
         Ok(result.await.unwrap_or(Err(StoreError::Closed))?)
     }
 
-    /// Moves the live chunks out of sealed segments and deletes the files. Returns the bytes freed.
-    async fn compact_segments(&self, segments: Vec<SegmentNumber>) -> Result<u64, ChunkError> {
+    /// Returns the live chunks of sealed segments, in disk order.
+    async fn live_chunks(
+        &self,
+        segments: &[SegmentNumber],
+    ) -> Result<BTreeMap<SegmentNumber, Vec<Located>>, ChunkError> {
         let (mut after, mut moves) = (None, BTreeMap::<_, Vec<_>>::new());
         let usage = self.reader.index.segments();
         let mut has_more = segments
@@ -285,21 +294,56 @@ impl FileChunks {
                 }
             }
         }
-        let mut freed = 0;
-        // Compact one segment at a time, since a full disk only has space for one segment's live
-        // chunks.
-        for number in segments {
-            self.move_chunks(moves.remove(&number).unwrap_or_default())
-                .await?;
-            freed += self.run(move |writer| writer.remove_segment(number)).await?;
+        for chunks in moves.values_mut() {
+            chunks.sort_by_key(|(_, location)| location.offset);
         }
-        Ok(freed)
+        Ok(moves)
+    }
+
+    /// Moves the live chunks out of sealed segments and deletes the files. Returns the bytes freed.
+    /// A segment that fails does not keep the remaining segments from being compacted.
+    async fn compact_segments(&self, segments: Vec<SegmentNumber>) -> Result<u64, ChunkError> {
+        let generation = self.reader.index.store().generation();
+        let mut live = self.live_chunks(&segments).await?;
+        let mut result = Ok(0);
+        for number in segments {
+            let chunks = live.remove(&number).unwrap_or_default();
+            let freed = self.compact_segment(number, chunks, generation).await;
+            result = result.and_then(|total| Ok(total + freed?));
+        }
+        result
+    }
+
+    /// Compacts one segment. If its disk has no room for a copy of `chunks`, moves them from the end
+    /// of the file in small steps, and truncates the file after each step.
+    async fn compact_segment(
+        &self,
+        number: SegmentNumber,
+        mut chunks: Vec<Located>,
+        generation: u64,
+    ) -> Result<u64, ChunkError> {
+        let size = |(_, location): &Located| u64::from(location.size.stored_len);
+        let bytes = chunks.iter().map(size).sum();
+        let disk = self.reader.index.disk_of(number);
+        let mut truncates = disk.is_some_and(|disk| disk.is_writable() && disk.check_space(bytes).is_err());
+        while truncates && !chunks.is_empty() {
+            let mut step_bytes = 0;
+            let last_kept = chunks.iter().rposition(|chunk| {
+                step_bytes += size(chunk);
+                step_bytes > TRUNCATION_STEP_BYTES
+            });
+            let tail = chunks.split_off(last_kept.map_or(0, |index| index + 1));
+            self.move_chunks(&tail).await?;
+            truncates = self
+                .run(move |writer| writer.truncate_segment(&tail, generation))
+                .await?;
+        }
+        self.move_chunks(&chunks).await?;
+        self.run(move |writer| writer.remove_segment(number)).await
     }
 
     /// Moves chunks to the newest segment.
-    async fn move_chunks(&self, mut chunks: Vec<(ChunkId, ChunkLocation)>) -> Result<(), ChunkError> {
-        // Read in disk order.
-        chunks.sort_by_key(|(_, location)| location.offset);
+    async fn move_chunks(&self, chunks: &[Located]) -> Result<(), ChunkError> {
         for batch in chunks.chunks(limits::CHUNK_MOVES_MAX) {
             let batch = batch.iter();
             let moving: Vec<_> = batch.map(|(id, from)| self.move_chunk(*id, *from)).collect();
@@ -395,19 +439,40 @@ impl ChunkStore for FileChunks {
         self.compact_segments(segments).await
     }
 
+    async fn compact_tightly(&self) -> Result<u64, ChunkError> {
+        let freed = self.compact().await?;
+        if freed > 0 {
+            return Ok(freed);
+        }
+        let corrupt = self.reader.corrupt_segments();
+        let segments = self.reader.index.segments().into_iter();
+        let candidates = segments.filter_map(|(number, used)| {
+            let unused = used.end.saturating_sub(used.record_bytes());
+            let threshold =
+                (used.end / limits::LOW_SPACE_GARBAGE_DIVISOR).max(limits::CHUNK_BYTES_MAX as u64);
+            (unused >= threshold && !corrupt.contains(&number)).then_some((unused, number))
+        });
+        match candidates.max() {
+            Some((_, number)) => self.rewrite_some(vec![number], 1).await,
+            None => Ok(0),
+        }
+    }
+
     async fn shred(&self) -> Result<(), ChunkError> {
         let segments = self.run(Writer::seal_segments_with_garbage).await?;
         for batch in segments.chunks(REWRITTEN_SEGMENTS_MAX) {
             self.compact_segments(batch.to_vec()).await?;
         }
-        match segments.iter().find_map(|number| self.reader.index.path(*number)) {
-            None => Ok(()),
-            Some(path) => Err(ChunkError::Store(StoreError::Engine {
-                path,
-                detail: "the segment has a corrupt chunk, which must be fetched again or deleted first"
-                    .to_owned(),
-            })),
+        // A corrupt chunk cannot be moved, and keeps its segment from being deleted.
+        for (number, chunks) in self.live_chunks(&segments).await? {
+            self.run(move |writer| writer.wipe_segment(number, &chunks))
+                .await?;
         }
+        // A segment may have lost its last corrupt chunk before the scan.
+        for number in segments {
+            self.run(move |writer| writer.remove_segment(number)).await?;
+        }
+        Ok(())
     }
 
     async fn describe(&self, ids: &[ChunkId]) -> Result<Vec<Option<ChunkInfo>>, ChunkError> {

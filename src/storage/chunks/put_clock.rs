@@ -30,14 +30,17 @@ impl PutClock {
             .plus(self.clock.tick().duration_since(self.start_tick))
     }
 
-    /// Returns the time since `put_at`.
+    /// Returns the time since `put_at`. A time in the future stems from an earlier process with a
+    /// faster clock, and counts as the start of this process.
     pub(super) fn age(&self, put_at: WallTime) -> Duration {
-        Duration::from_millis(self.now().millis_since(put_at))
+        let now = self.now();
+        let put_at = if put_at > now { self.start_time } else { put_at };
+        Duration::from_millis(now.millis_since(put_at))
     }
 
     /// Returns whether at least `idle` has passed since `put_at`.
     pub(super) fn is_idle(&self, put_at: WallTime, idle: Duration) -> bool {
         // Inclusive, so that a zero duration is always satisfied.
-        put_at.plus(idle) <= self.now()
+        self.age(put_at) >= idle
     }
 }

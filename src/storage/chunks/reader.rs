@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rustix::io::Errno;
 
 use super::index::Index;
 use super::segment;
@@ -86,6 +87,10 @@ impl Reader {
                     Err(_) if self.index.location(id)? != Some(location) => {}
                     read => return read.map(Some),
                 },
+                // These errors concern one file, and must not stop scrubbing or compaction.
+                Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::ACCESS)) => {
+                    return Err(self.record_corruption(id, &location, &error.to_string()));
+                }
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(store_error(&path.unwrap_or_default(), &error).into());
                 }

@@ -6,13 +6,14 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 
+use super::Located;
 use super::index::IndexBatch;
 use super::put_clock::PutClock;
 use super::queue::{Put, Queue, WorkItem};
@@ -301,6 +302,108 @@ impl Writer {
         }
         changes.write(Durability::Deferred)?;
         Ok(removed)
+    }
+
+    /// Makes all index updates durable, so that no crash revives an entry for a record that is
+    /// about to be destroyed.
+    fn sync_index(&self, number: SegmentNumber) -> Result<(), StoreError> {
+        let mut changes = self.reader.index.batch();
+        changes.segment(number);
+        changes.write(Durability::Synced)
+    }
+
+    /// Truncates a sealed segment before `tail`, its last chunks in the store's `generation`.
+    /// Returns `false` and keeps the file if any of them has not been moved.
+    pub(super) fn truncate_segment(&mut self, tail: &[Located], generation: u64) -> Result<bool, StoreError> {
+        self.recover()?;
+        let index = &self.reader.index;
+        let Some(&(_, ChunkLocation { segment, offset, .. })) = tail.first() else {
+            return Ok(false);
+        };
+        // A concurrent compaction may have truncated or deleted the file.
+        let is_longer = index
+            .segments()
+            .get(&segment)
+            .is_some_and(|used| used.end > offset);
+        let Some(path) = index
+            .path(segment)
+            .filter(|_| is_longer && segment != self.newest)
+        else {
+            return Ok(false);
+        };
+        for (id, _) in tail {
+            if index
+                .location(id)?
+                .is_some_and(|location| location.segment == segment)
+            {
+                return Ok(false);
+            }
+        }
+        self.sync_index(segment)?;
+        // Reopening the store may have undone moves and removals.
+        if self.store().generation() != generation {
+            return Ok(false);
+        }
+        let truncate = || {
+            let file = fs::File::options().write(true).open(&path)?;
+            file.set_len(offset)?;
+            file.sync_all()
+        };
+        truncate().map_err(|error| store_error(&path, &error))?;
+        let mut changes = index.batch();
+        changes.segment(segment).end = offset;
+        changes.write(Durability::Deferred)?;
+        Ok(true)
+    }
+
+    /// Overwrites all records of a sealed segment with zeros, except for its live chunks. `live`
+    /// lists those chunks in disk order.
+    pub(super) fn wipe_segment(&mut self, number: SegmentNumber, live: &[Located]) -> Result<(), StoreError> {
+        self.recover()?;
+        let index = &self.reader.index;
+        let Some((path, used)) = index.path(number).zip(index.segments().get(&number).copied()) else {
+            return Ok(());
+        };
+        self.sync_index(number)?;
+        let mut kept = Vec::new();
+        for &(
+            id,
+            ChunkLocation {
+                offset, size, put_at, ..
+            },
+        ) in live
+        {
+            if index
+                .location(&id)?
+                .is_some_and(|location| location.segment == number)
+            {
+                let header = RecordHeader {
+                    id,
+                    put_at,
+                    size: Some(size),
+                };
+                kept.push((offset, offset + header.record_bytes(used.is_encrypted)));
+            }
+        }
+        if kept.len() as u64 != used.chunks || self.store().generation() != self.generation {
+            let detail = "the segment changed while it was being rewritten".to_owned();
+            return Err(StoreError::Engine { path, detail });
+        }
+        let wipe = || {
+            let mut file = fs::File::options().write(true).open(&path)?;
+            let len = file.metadata()?.len();
+            let mut gap = SegmentHeader::BYTES as u64;
+            for (start, end) in kept.into_iter().chain([(len, len)]) {
+                file.seek(SeekFrom::Start(gap))?;
+                io::copy(
+                    &mut io::repeat(0).take(start.min(len).saturating_sub(gap)),
+                    &mut file,
+                )?;
+                gap = end;
+            }
+            file.sync_all()
+        };
+        wipe().map_err(|error| store_error(&path, &error))
     }
 
     /// Deletes a sealed segment if it has no live chunks. Returns the number of bytes freed.

@@ -27,7 +27,7 @@ use crate::model::placement::CopyId;
 use crate::model::storage_class::Tier;
 use crate::model::storage_report::{DiskReport, DiskState};
 use crate::model::striping::weighted_score;
-use crate::ports::store::{DiskSpace, StoreError};
+use crate::ports::store::{DiskSpace, ReserveShare, StoreError};
 
 /// Subdirectory for the segments of replicated chunks.
 pub(super) const CHUNKS_DIRECTORY: &str = "chunks";
@@ -465,6 +465,24 @@ impl Disks {
         let writable = self.all().into_iter().filter(|disk| disk.is_writable());
         let emptiest = writable.max_by_key(|disk| disk.available_bytes());
         emptiest.ok_or_else(|| self.no_writable_disk())
+    }
+
+    /// Like [`Self::select`], but may use part of the reserve.
+    pub(super) fn select_with_reserve(
+        &self,
+        tier: Tier,
+        bytes: u64,
+        key: u64,
+    ) -> Result<Arc<Disk>, StoreError> {
+        self.select(tier, bytes, key).or_else(|error| {
+            let disk = self.emptiest()?;
+            let floor = ReserveShare::Admitted.floor(disk.reserve_bytes);
+            if disk.available_bytes().saturating_sub(bytes) > floor {
+                Ok(disk)
+            } else {
+                Err(error)
+            }
+        })
     }
 
     fn no_writable_disk(&self) -> StoreError {

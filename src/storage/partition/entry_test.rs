@@ -15,6 +15,7 @@ use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_v
 use crate::model::record::Version;
 use crate::model::replication::retention::TruncationPlanner;
 use crate::model::request::{Operation, Precondition, WriteRequest};
+use crate::ports::store::ReserveShare;
 use crate::ports::store::{Durability, Store as _, Update};
 use crate::storage::MemoryStore;
 use crate::storage::partition::{expired_outcomes, marks_from};
@@ -353,7 +354,7 @@ fn removing_chunk_reference_records_its_release() {
 
 #[test]
 fn access_key_writes_may_use_disk_reserve_but_client_writes_may_not() {
-    let quarters = |record: RecordId| {
+    let share = |record: RecordId| {
         let content = Content {
             content_type: String::new(),
             payload: Bytes::new(),
@@ -366,14 +367,17 @@ fn access_key_writes_may_use_disk_reserve_but_client_writes_may_not() {
         let write = WriteRequest::new(record.namespace, record.key, Precondition::None, put);
         let now = WallTime::from_micros(HOUR);
         let built = Node::new("us").write(now, Vec::new(), &[Transaction::single(write)]);
-        built.writes.reserve_quarters()
+        built.writes.reserve_share()
     };
     let key = access_key::record_of(AccessKeyId::new(7 << 48));
     let same_name = RecordId {
         namespace: "shop".parse().unwrap(),
         ..key.clone()
     };
-    assert_eq!([quarters(key), quarters(same_name)], [1, 0]);
+    assert_eq!(
+        [share(key), share(same_name)],
+        [ReserveShare::Essential, ReserveShare::None]
+    );
 }
 
 proptest! {

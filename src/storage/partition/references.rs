@@ -7,7 +7,7 @@ use crate::model::record::RecordType;
 use crate::model::rows::{Row, chunks_of, manifests_of};
 use crate::model::workspace::{Overlay, RowSource as _};
 use crate::ports::store::{Family, WriteSet};
-use crate::storage::chunk_references::reference_key;
+use crate::storage::chunk_references::{PART_MARKER, reference_key};
 use crate::storage::partition::rows::{ReadError, StoredRows};
 use crate::wire::keys::chunks;
 use crate::wire::keys::references::{ReferenceKey, Referrer};
@@ -50,6 +50,11 @@ pub(super) fn update_references(
 /// Records that a committed change has released the chunks that only `before` references. Must
 /// follow [`update_references`]. Chunks without such a record are quarantined (decision 0096).
 pub(super) fn record_releases(set: &mut WriteSet, before: Option<&Row>, after: Option<&Row>) {
+    let marker = if matches!(before, Some(Row::Upload(_))) {
+        PART_MARKER
+    } else {
+        &[]
+    };
     let Some(before) = before.map(chunks_of) else {
         return;
     };
@@ -57,7 +62,7 @@ pub(super) fn record_releases(set: &mut WriteSet, before: Option<&Row>, after: O
         set.put(
             Family::References,
             &reference_key(*chunk, Referrer::Unreferenced),
-            &[],
+            marker,
         );
     }
 }

@@ -139,8 +139,19 @@ impl Files {
         if let Some(description) = description {
             trailer::append(id, description, self.cipher.as_deref(), &mut stored);
         }
+        // A new stripe is placed on a full node only to replace a larger stripe. Rebuilt shards have
+        // later revisions.
+        let is_new_stripe = id.revision == 1
+            && !self
+                .locations(id.pack.0)
+                .any(|location| self.path(&location, id).exists());
+        let select = if is_new_stripe {
+            Disks::select_with_reserve
+        } else {
+            Disks::select
+        };
         let location = Location {
-            disk: self.disks.select(tier, stored.len() as u64, id.pack.0)?,
+            disk: select(&self.disks, tier, stored.len() as u64, id.pack.0)?,
             is_encrypted: self.cipher.is_some(),
         };
         let path = self.path(&location, id);

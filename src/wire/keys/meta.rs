@@ -1,9 +1,13 @@
 //! Keys in the `meta` family: a tag byte followed by tag-specific fields. Tags are never
 //! renumbered. 0x01 is the data directory identity, which `storage` reads before anything else.
 
+use std::time::Duration;
+
 use crate::model::access::AccessKeyId;
 use crate::model::erasure::ErasureId;
+use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, PartitionId, RegionId};
+use crate::model::steady_time::Checkpoint;
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::KeyReader;
 
@@ -83,6 +87,33 @@ pub fn erasure_tracking() -> [u8; 1] {
 #[must_use]
 pub fn erasure_marker(id: ErasureId) -> Vec<u8> {
     [&[ERASURE_TAG], id.to_string().as_bytes()].concat()
+}
+
+const STEADY_TIME_TAG: u8 = 0x20;
+
+/// Returns the key of this node's steady time. Written from feature level 3.
+#[must_use]
+pub fn steady_time() -> [u8; 1] {
+    [STEADY_TIME_TAG]
+}
+
+/// Encodes the value of [`steady_time`].
+#[must_use]
+pub fn encode_steady_time(checkpoint: Checkpoint) -> Vec<u8> {
+    [checkpoint.time.as_micros(), checkpoint.waited.as_secs()]
+        .map(u64::to_be_bytes)
+        .concat()
+}
+
+/// Decodes the output of [`encode_steady_time`].
+///
+/// # Errors
+/// [`DecodeError`] if the input is too short.
+pub fn decode_steady_time(bytes: &[u8]) -> Result<Checkpoint, DecodeError> {
+    let mut reader = KeyReader::new("the steady time", bytes);
+    let time = WallTime::from_micros(u64::from_be_bytes(reader.array()?));
+    let waited = Duration::from_secs(u64::from_be_bytes(reader.array()?));
+    Ok(Checkpoint { time, waited })
 }
 
 const EXPELLED_TAG: u8 = 0x08;

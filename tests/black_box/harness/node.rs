@@ -25,7 +25,7 @@ pub(crate) struct Node {
     number: usize,
     /// Port for both HTTP (TCP) and QUIC (UDP).
     pub(crate) port: u16,
-    pub(super) client: reqwest::Client,
+    pub(crate) client: reqwest::Client,
     cluster: String,
     dir: PathBuf,
     data: Mutex<PathBuf>,

@@ -1,7 +1,7 @@
 // The storage page: space usage by tier, the redundancy of stripes, and disks.
 
 import { get, regionNames, state } from "./api.js";
-import { bytes, count, number, words } from "./format.js";
+import { bytes, count, duration, number, words } from "./format.js";
 import {
   badge,
   card,
@@ -37,6 +37,7 @@ export function storagePage({ region = state.topology.region }) {
       survey?.objects.length > 0 && card("Unreadable objects", null, unreadable(survey)),
       survey && card("Durability", null, durability(survey)),
       card("Tiers", null, tiers(storage)),
+      card("Deleted data", null, reclaimable(storage)),
       card("Redundancy", null, redundancy(storage)),
       card("Disks", null, disks(storage)),
     ];
@@ -76,6 +77,15 @@ const tiers = (storage) =>
     "Saved by deduplication": (tier) => bytes(tier.logical_bytes - tier.unique_bytes),
     "Saved by compression": (tier) => bytes(Math.max(0, tier.unique_bytes - tier.compressed_bytes)),
     Physical: (tier) => bytes(tier.physical_bytes),
+  });
+
+const reclaimable = (storage) =>
+  facts({
+    Reclaimable: bytes(storage.reclaimable_bytes ?? 0),
+    "Returns within": storage.reclaimable_bytes
+      ? duration(Math.max(60, storage.reclaimable_in_seconds) * 1000)
+      : "–",
+    "Returns when space runs low": bytes(storage.fragmented_bytes ?? 0),
   });
 
 function redundancy(storage) {

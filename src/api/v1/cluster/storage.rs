@@ -29,6 +29,15 @@ pub(crate) struct RegionStorage {
     pub(crate) tiers: Vec<TierBytes>,
     /// Bytes that are waiting to be packed, or to be moved to another tier or pack.
     pub(crate) pending_bytes: u64,
+    /// Space of deleted data that is waiting for the end of its grace period, including redundancy.
+    #[serde(default)]
+    pub(crate) reclaimable_bytes: u64,
+    /// Estimated time until all of that data is removed.
+    #[serde(default)]
+    pub(crate) reclaimable_in_seconds: u64,
+    /// Space of deleted data in files that are mostly live. It returns when a node is low on space.
+    #[serde(default)]
+    pub(crate) fragmented_bytes: u64,
     /// Numbers of stripes by remaining redundancy, in ascending order.
     pub(crate) stripes: Vec<StripeCount>,
     /// Number of stripes with a missing, corrupt or unreachable shard.
@@ -116,7 +125,11 @@ impl NodeDisks {
 
 pub(super) async fn get(api: &ClusterApi) -> HttpResult {
     let region = &api.node_admin.packs.region;
-    let (reports, quarantine) = tokio::join!(region.reports(), region.quarantine(QuarantineAction::Report));
+    let (reports, reclaimable, quarantine) = tokio::join!(
+        region.reports(),
+        region.reclaimable(),
+        region.quarantine(QuarantineAction::Report)
+    );
     let mut tally = StorageTally::default();
     for report in reports.iter().flat_map(|(_, report)| report) {
         tally.merge(report.tally.clone());
@@ -143,6 +156,9 @@ pub(super) async fn get(api: &ClusterApi) -> HttpResult {
         cold_error: tally.cold_error.clone(),
         tiers: tiers.collect(),
         pending_bytes: tally.pending_bytes(),
+        reclaimable_bytes: reclaimable.bytes,
+        reclaimable_in_seconds: reclaimable.wait_seconds,
+        fragmented_bytes: reclaimable.fragmented_bytes,
         stripes: stripes
             .map(|(&redundancy, &count)| StripeCount { redundancy, count })
             .collect(),

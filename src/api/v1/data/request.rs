@@ -17,7 +17,6 @@ use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::record::{RecordId, RecordType, RowId};
 use crate::model::request::{Action, Query, Request, Transaction, WriteRequest};
-use crate::ports::clock::Clock as _;
 
 /// Parses an HTTP request that reads or writes records. Also returns the preconditions to evaluate
 /// against the result of a read.
@@ -86,7 +85,7 @@ fn transaction(
     target: Option<RowId>,
     data_headers: &mut DataHeaders,
 ) -> Result<Transaction, Problem> {
-    let now = api.clock.now();
+    let now = api.clock.latest_time();
     let idempotency = match &data_headers.idempotency_key {
         Some(key) => Some(request_idempotency(key, http, &data_headers.conditions)?),
         None => None,

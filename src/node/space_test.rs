@@ -1,0 +1,125 @@
+//! Tests of how the space of deleted objects returns (decision 0100).
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::time::sleep;
+
+use crate::model::chunk::Chunk;
+use crate::model::object::{ManifestRef, ObjectBytes};
+use crate::model::request::Precondition;
+use crate::model::session::Consistency;
+use crate::model::storage_class::Tier;
+use crate::node::packs_test::{active_packs, settle};
+use crate::node::test_cluster::objects::{content, version_of};
+use crate::node::test_cluster::{ClusterNode, TestCluster, until};
+use crate::ports::store::{Durability, Family, Store as _, WriteSet};
+use crate::wire::keys::references::{ReferenceKey, Referrer};
+use crate::wire::manifest;
+
+const SIZE: usize = 20_000;
+
+/// Starts a node on which the objects `0` to `9` exist only in a pack.
+async fn start(grace_ms: u64) -> ClusterNode {
+    let tables = format!(
+        "[storage]\npack_after_ms = 500\npack_interval_ms = 500\nread_cache_bytes = 0\n\
+         [objects]\nlifecycle_day_ms = 1000\ngarbage_grace_ms = {grace_ms}"
+    );
+    let node = TestCluster::single_node().tables(&tables).start_isolated().await;
+    node.s3("PUT /photos", &[], "").await.expect(200);
+    for number in 0..10 {
+        let headers = [("x-amz-storage-class", "STANDARD_IA")];
+        let body = content(&number.to_string(), SIZE);
+        node.s3(&format!("PUT /photos/{number}"), &headers, &body)
+            .await
+            .expect(200);
+    }
+    settle(std::slice::from_ref(&node), &[Tier::Warm]).await;
+    node
+}
+
+async fn delete(node: &ClusterNode, keys: &str) {
+    for key in keys.chars() {
+        node.s3(&format!("DELETE /photos/{key}"), &[], "")
+            .await
+            .expect(204);
+    }
+}
+
+async fn status(node: &ClusterNode) -> Value {
+    node.request_ok("GET /v1/cluster/storage", "").await.json()
+}
+
+fn is_stored(node: &ClusterNode, key: &str) -> bool {
+    node.disk.contains(&content(key, 32))
+}
+
+#[tokio::test(start_paused = true)]
+async fn mass_deletion_is_reported_and_does_not_raise_usage() {
+    let node = start(20_000).await;
+    let before = active_packs(&node);
+    delete(&node, "012345678").await;
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(active_packs(&node), before);
+    let report = status(&node).await;
+    assert!(
+        report["reclaimable_bytes"].as_u64().unwrap() >= 9 * SIZE as u64,
+        "{report}"
+    );
+    assert!(
+        (10..=20).contains(&report["reclaimable_in_seconds"].as_u64().unwrap()),
+        "{report}"
+    );
+
+    sleep(Duration::from_secs(22)).await;
+    assert!(!is_stored(&node, "0") && is_stored(&node, "9"));
+    assert_eq!(status(&node).await["reclaimable_bytes"], 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_chunk_list_keeps_its_chunks_and_blocks_nothing() {
+    let node = start(2000).await;
+    // The large object consists of a packed chunk and a replica.
+    let packed = node.find_object("9").await.unwrap();
+    let mut stored = node.store_object("large", &content("replica", SIZE)).await;
+    let (ObjectBytes::Chunks(first), ObjectBytes::Chunks(second)) = (&packed.bytes, &stored.bytes) else {
+        panic!("the data is not in chunks");
+    };
+    let chunk = first[0].id;
+    let list = Chunk::new(chunk.scope(), manifest::encode(&[first[0], second[0]]));
+    stored.size *= 2;
+    stored.bytes = ObjectBytes::Manifests(vec![ManifestRef {
+        id: list.id(),
+        len: stored.size,
+    }]);
+    node.put_object("large", &stored, Consistency::LocalQuorum, Precondition::None)
+        .await
+        .unwrap();
+    let version = version_of(&stored);
+    drop(stored);
+    delete(&node, "9").await;
+    let mut set = WriteSet::new();
+    set.delete(
+        Family::References,
+        &ReferenceKey {
+            chunk,
+            referrer: Referrer::Unreferenced,
+        }
+        .encode(),
+    );
+    node.disk.store.write(&[set], Durability::Synced).unwrap();
+
+    delete(&node, "012345").await;
+    until(async || !is_stored(&node, "0")).await;
+    let started = node
+        .request_ok("POST /v1/cluster/erasures?namespace=photos&prefix=6", "")
+        .await
+        .json();
+    let erasure = format!("GET /v1/cluster/erasures/{}", started["id"].as_str().unwrap());
+    until(async || node.request_ok(&erasure, "").await.json()["state"] == "complete").await;
+    assert!(!is_stored(&node, "6"));
+
+    node.chunks().put(list).await.unwrap();
+    let read = node.read_object("large", &version, 0..2 * SIZE).await.unwrap();
+    assert!(read == [content("9", SIZE), content("replica", SIZE)].concat());
+}

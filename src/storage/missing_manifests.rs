@@ -1,0 +1,50 @@
+//! Distinguishes lost manifests from manifests that are in transit (decision 0100).
+//!
+//! The chunks that a missing manifest lists appear unreferenced. Maintenance waits for a manifest in
+//! transit. It continues without a lost manifest, and keeps each chunk of the same owner unless an
+//! object version with that chunk was deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::model::chunk::{ChunkId, ChunkOwner};
+use crate::model::partition_set::PartitionSet;
+use crate::model::tick::Tick;
+use crate::storage::chunk_demand::Unexpanded;
+
+/// Time after which a missing manifest counts as lost. Allows for several attempts to fetch it.
+const TRANSIT_MAX: Duration = Duration::from_secs(20);
+
+/// The manifests that this node's rows reference, but that its reference index does not cover.
+#[derive(Debug, Default)]
+pub struct MissingManifests {
+    pub partitions: PartitionSet,
+    pub owners: BTreeSet<ChunkOwner>,
+    /// The subset of `partitions` with a manifest that is not lost.
+    pub in_transit: PartitionSet,
+    /// The subset of `owners` with a lost manifest.
+    pub lost_owners: BTreeSet<ChunkOwner>,
+}
+
+/// The time at which each missing manifest was first observed.
+#[derive(Default)]
+pub(super) struct ManifestAges(BTreeMap<ChunkId, Tick>);
+
+impl ManifestAges {
+    pub(super) fn observe(&mut self, unexpanded: Unexpanded, now: Tick) -> MissingManifests {
+        let previous = std::mem::take(&mut self.0);
+        let mut missing = MissingManifests::default();
+        for (manifest, partition) in unexpanded {
+            let since = previous.get(&manifest).copied().unwrap_or(now);
+            self.0.insert(manifest, since);
+            missing.partitions.insert(partition);
+            missing.owners.insert(manifest.owner());
+            if now.duration_since(since) < TRANSIT_MAX {
+                missing.in_transit.insert(partition);
+            } else {
+                missing.lost_owners.insert(manifest.owner());
+            }
+        }
+        missing
+    }
+}

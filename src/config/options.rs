@@ -118,6 +118,9 @@ pub struct StorageOptions {
     /// in which a node reads all its rows once to detect silent corruption. If the rows do not fit
     /// in memory, each pass reads from disk.
     pub scrub_interval: Duration,
+    /// `cold_scrub_period_ms`, default 2,592,000,000 (30 days), 1000 to 315,360,000,000 (ten
+    /// years): period in which a region downloads all of its cold data once to detect corruption.
+    pub cold_scrub_period: Duration,
     /// `purge_interval_ms`, default 5000, 50 to 86,400,000: pause between rounds of purging
     /// tombstones and expired values. It affects only how promptly space is freed, never whether a
     /// purge is safe.
@@ -150,6 +153,11 @@ impl StorageOptions {
             block_cache_bytes: table.number("block_cache_bytes", MIB..=TIB, 64 * MIB)?,
             memtable_bytes: table.number("memtable_bytes", MIB..=16 * GIB, 64 * MIB)?,
             scrub_interval: table.milliseconds("scrub_interval_ms", 1000..=30 * DAY_MS, 3_600_000)?,
+            cold_scrub_period: table.milliseconds(
+                "cold_scrub_period_ms",
+                1000..=3650 * DAY_MS,
+                30 * DAY_MS,
+            )?,
             purge_interval: table.milliseconds("purge_interval_ms", 50..=DAY_MS, 5000)?,
             conflict_log_retention: {
                 table.milliseconds("conflict_log_retention_ms", 1000..=3650 * DAY_MS, 30 * DAY_MS)?

@@ -13,12 +13,12 @@ use crate::model::ids::{NodeId, Zone};
 use crate::model::limits;
 use crate::model::pack::{PackId, Stripe};
 
-/// The schemes that `auto` tries, in order of preference.
-const AUTOMATIC: [Scheme; 5] = [
+/// The schemes that `auto` tries, in order of preference. Each survives at least two losses, like
+/// the three replicas that it replaces.
+const AUTOMATIC: [Scheme; 4] = [
     Scheme::new(6, 3),
     Scheme::new(4, 2),
     Scheme::new(3, 2),
-    Scheme::new(2, 1),
     Scheme::new(2, 2),
 ];
 
@@ -293,7 +293,9 @@ mod tests {
             ("---------", "6+3"),
             ("aaaaaabbc", "3+2"),
             ("abcabcab", "4+2"),
-            ("abc", "2+1"),
+            ("abc", "1+2"),
+            ("---", "1+2"),
+            ("----", "2+2"),
             ("aaabbb", "2+2"),
             ("aab", "1+2"),
             ("--", "1+1"),

@@ -11,6 +11,8 @@ mod cold;
 mod configuration;
 mod consumer_metrics;
 #[cfg(test)]
+mod default_scheme_test;
+#[cfg(test)]
 mod departures_test;
 #[cfg(test)]
 mod drop_test;

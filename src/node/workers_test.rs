@@ -101,6 +101,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("packs/shard-sweeper", Worker, false, Nothing),
     ("packs/cold-sweeper", Worker, false, Nothing),
     ("packs/shard-scrubber", Worker, false, Nothing),
+    ("packs/cold-scrubber", Worker, false, Nothing),
     ("packs/disks", Worker, false, Nothing),
     ("erasure/jobs", Worker, false, Nothing),
     ("erasure/delete", Worker, false, Nothing),

@@ -450,6 +450,9 @@ impl Compactor {
             .chunks
             .quarantine
             .set_amount(UnknownKind::Packs, scan.quarantined);
+        region
+            .conditions
+            .set("packs/conversion", scan.layout.conversion_condition());
         {
             let mut tally = region.stats.tally.lock();
             (tally.tiers, tally.moving_bytes, tally.health.lost) = (scan.tiers, scan.moving_bytes, scan.lost);

@@ -5,12 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
+use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::{NodeId, Zone};
 use crate::model::pack::{PackId, ShardState, Stripe};
 use crate::model::storage_class::Tier;
 use crate::model::storage_report::{DiskReport, DiskState, StorageReport};
 use crate::model::striping::{Candidate, Coding, Scheme, ShardHealth, StripeLayout};
 use crate::packs::region::PackRegion;
+
+/// Share of each disk that conversions to a larger scheme leave free for uploads.
+const FREE_PERCENT: u64 = 20;
+/// Like [`FREE_PERCENT`], for stripes that cannot lose another shard. Protecting stored data takes
+/// precedence over space for new data.
+const URGENT_FREE_PERCENT: u64 = 5;
 
 /// The time since which each unreachable member, or member without a usable disk, has been down.
 pub(crate) type Outages = BTreeMap<NodeId, Instant>;
@@ -23,10 +31,24 @@ pub(crate) struct RegionLayout {
     waiting: BTreeSet<NodeId>,
     /// Reachable nodes that are being removed.
     leaving: BTreeSet<NodeId>,
-    all_disks_below_half_full: bool,
     /// Bytes that this node may still add to each node by converting stripes to a larger scheme.
-    /// The custodians together leave a fifth of each node free.
     growth_budget: u64,
+    /// Like `growth_budget`, for stripes that cannot lose another shard.
+    urgent_growth_budget: u64,
+    /// Number of stripes that would gain redundancy from a conversion, but exceed the budget.
+    postponed_conversions: u64,
+    /// Whether nodes of Atoll 1.0 may be running, whose automatic scheme can be 2+1.
+    may_have_old_nodes: bool,
+}
+
+/// Returns the space on a node's disks that exceeds `free_percent` of their size.
+fn spare_bytes(disks: &[DiskReport], free_percent: u64) -> u64 {
+    let healthy = disks.iter().filter(|disk| disk.state == DiskState::Healthy);
+    let spare = healthy.map(|disk| {
+        disk.available_bytes
+            .saturating_sub(disk.total_bytes / 100 * free_percent)
+    });
+    spare.fold(0, u64::saturating_add)
 }
 
 fn candidate(node: NodeId, zone: Option<Zone>, disks: &[DiskReport], tier: Tier) -> Candidate {
@@ -72,14 +94,13 @@ impl RegionLayout {
             tiers: [empty.clone(), empty],
             waiting: BTreeSet::new(),
             leaving: BTreeSet::new(),
-            all_disks_below_half_full: true,
             growth_budget: u64::MAX,
+            urgent_growth_budget: u64::MAX,
+            postponed_conversions: 0,
+            may_have_old_nodes: region.levels.active() < FeatureLevel::V3,
         };
         for (node, report) in reports {
             let disks = report.as_ref().map_or(&[][..], |report| &report.disks);
-            layout.all_disks_below_half_full &= disks
-                .iter()
-                .all(|disk| disk.available_bytes >= disk.total_bytes / 2);
             let is_down = disks.iter().all(|disk| disk.state == DiskState::Failed);
             if is_down {
                 let since = previous.get(node).copied().unwrap_or_else(Instant::now);
@@ -92,10 +113,10 @@ impl RegionLayout {
                 layout.leaving.insert(*node);
                 continue;
             } else {
-                let healthy = disks.iter().filter(|disk| disk.state == DiskState::Healthy);
-                let spare = healthy.map(|disk| disk.available_bytes.saturating_sub(disk.total_bytes / 5));
-                let share = spare.fold(0, u64::saturating_add) / reports.len() as u64;
-                layout.growth_budget = layout.growth_budget.min(share);
+                // Every node converts stripes, so each may use only its share of the space.
+                let share = |free_percent| spare_bytes(disks, free_percent) / reports.len() as u64;
+                layout.growth_budget = layout.growth_budget.min(share(FREE_PERCENT));
+                layout.urgent_growth_budget = layout.urgent_growth_budget.min(share(URGENT_FREE_PERCENT));
             }
             let zone = region.config.stripe_zone(*node, &staying);
             for (layout, tier) in layout.tiers.iter_mut().zip(Tier::ALL) {
@@ -171,22 +192,49 @@ impl RegionLayout {
             let health = vec![ShardHealth::Healthy; stripe.shards.len()];
             return self.plan(tier, pack, stripe, &health).is_empty();
         }
+        let lost = holders.filter(|node| self.health(*node, None) == ShardHealth::Lost);
+        let redundancy = usize::from(stripe.scheme.parity).saturating_sub(lost.count());
+        let adds_redundancy = usize::from(best.parity) > redundancy;
         let is_better = if layout.supports(stripe.scheme) {
-            layout.scheme() == Some(best)
+            let would_be_reverted = self.may_have_old_nodes
+                && layout.coding == Coding::Auto
+                && grows
+                && stripe.scheme == Scheme::new(2, 1);
+            layout.scheme() == Some(best) && !would_be_reverted
         } else {
-            // No node can take over the lost shards. A narrower scheme restores redundancy, but
-            // must not fill the remaining disks.
-            let lost = holders.filter(|node| self.health(*node, None) == ShardHealth::Lost);
-            let redundancy = usize::from(stripe.scheme.parity).saturating_sub(lost.count());
-            usize::from(best.parity) > redundancy && (self.all_disks_below_half_full || !grows)
+            // No node can take over the lost shards, so only a narrower scheme restores redundancy.
+            adds_redundancy
         };
         if !is_better || !grows {
             return is_better;
         }
         let shard_bytes =
             u64::from(stripe.shard_bytes) * u64::from(stripe.scheme.data) / u64::from(best.data);
+        let budget = if redundancy == 0 {
+            self.urgent_growth_budget
+        } else {
+            self.growth_budget
+        };
+        if shard_bytes > budget {
+            self.postponed_conversions += u64::from(adds_redundancy);
+            return false;
+        }
         self.growth_budget = self.growth_budget.saturating_sub(shard_bytes);
-        self.growth_budget > 0
+        self.urgent_growth_budget = self.urgent_growth_budget.saturating_sub(shard_bytes);
+        true
+    }
+
+    /// Describes the conversions that [`Self::should_convert`] has rejected for lack of space.
+    pub(super) fn conversion_condition(&self) -> Option<Condition> {
+        let count = self.postponed_conversions;
+        (count > 0).then(|| Condition {
+            subject: Subject::Shards,
+            severity: Severity::Warning,
+            summary: format!(
+                "the disks have too little free space to raise the redundancy of {count} stripes"
+            ),
+            remedy: "add disks or nodes, or delete objects; see `atoll storage status`".to_owned(),
+        })
     }
 }
 

@@ -26,6 +26,7 @@
 //!    Data that is merely missing from the catalog is quarantined (decision 0096).
 
 mod codec;
+mod cold_scrubber;
 mod cold_sweep;
 mod compactor;
 mod inspector;
@@ -88,6 +89,6 @@ pub(crate) fn start(
     supervisor.spawn_worker(Spec::new("compactor"), schedule, move || compacting.clone());
     supervisor.spawn_worker(Spec::new("repairer"), schedule, move || repairer.clone());
     sweeper::start(&compactor.writer, supervisor);
-    scrubber::start(&region, supervisor);
+    scrubber::start(reader, supervisor);
     compactor
 }

@@ -183,8 +183,14 @@ impl PackReader {
         };
         let verify = move || Some(Chunk::new(id.scope(), decompress(stored, extent.len as usize)?));
         let chunk = self.region.database.blocking.run(verify).await?;
-        let mismatch = || RegionError::unavailable(format!("chunk {id} in pack {} is corrupt", pack.id));
-        chunk.filter(|chunk| chunk.id() == id).ok_or_else(mismatch)
+        if let Some(chunk) = chunk.filter(|chunk| chunk.id() == id) {
+            return Ok(chunk);
+        }
+        let reason = format!("chunk {id} in pack {} is corrupt", pack.id);
+        if pack.tier == Tier::Cold {
+            self.mark_cold_pack_lost(pack, &reason).await;
+        }
+        Err(RegionError::unavailable(reason))
     }
 
     /// Reads a range of a data shard, and reconstructs the range if the shard is unreadable or its
@@ -266,13 +272,18 @@ impl PackReader {
         let read = self
             .on_cold(TIMEOUT, cold.store.read(&path, extent.range()))
             .await;
-        if let Err(error @ (ColdError::Corrupt(_) | ColdError::Missing(_))) = &read
-            && pack.is_active()
-            && let Ok(Some(_)) = self.region.retire(pack, true).await
+        if let Err(error @ (ColdError::Corrupt(_) | ColdError::Missing(_))) = &read {
+            self.mark_cold_pack_lost(pack, &error.to_string()).await;
+        }
+        read.map_err(unavailable)
+    }
+
+    async fn mark_cold_pack_lost(&self, pack: &Pack, error: &str) {
+        if pack.is_active()
+            && let Ok(Some(_)) = Box::pin(self.region.retire(pack, true)).await
         {
             tracing::error!(pack = %pack.id, %error, "a cold pack is unreadable; fetching its chunks from other regions");
         }
-        read.map_err(unavailable)
     }
 
     /// Returns the cold tier and the path of a pack in it.

@@ -8,6 +8,8 @@ use tokio::time::Instant;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::pack::Pack;
 use crate::model::storage_report::{DiskReport, DiskState};
+use crate::packs::cold_scrubber::ColdScrubber;
+use crate::packs::reader::PackReader;
 use crate::packs::region::PackRegion;
 use crate::packs::sweeper::list_shards;
 use crate::ports::clock::Clock as _;
@@ -19,10 +21,15 @@ const THROTTLE: Throttle = Throttle::new(15);
 /// Interval at which the chunk store adapts to changed disks.
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(super) fn start(region: &Arc<PackRegion>, supervisor: &Supervisor) {
+pub(super) fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
+    let region = &reader.region;
     let interval = region.options.scrub_interval;
     let schedule = Schedule::every(interval).first_after(interval.min(region.options.pack_interval));
     supervisor.spawn_periodic(Spec::new("shard-scrubber"), schedule, Arc::clone(region), scrub);
+    let reader = Arc::clone(reader);
+    supervisor.spawn_worker(Spec::new("cold-scrubber"), schedule, move || {
+        ColdScrubber::new(Arc::clone(&reader))
+    });
     supervisor.spawn_periodic(
         Spec::new("disks"),
         Schedule::every(DISK_INTERVAL),

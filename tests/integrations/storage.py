@@ -210,6 +210,7 @@ def erasure_coding(sandbox):
 @case
 def disks(sandbox):
     def prepare(cluster):
+        cluster.region_options = 'erasure_coding = "2+1"\n'
         cluster.nodes[0].options = f'disks = [{{ path = "{small}" }}, {{ path = "disk1" }}]\n'
         for node in cluster.nodes[1:]:
             node.options = 'disks = [{ path = "disk1" }, { path = "disk2" }]\n'

@@ -28,6 +28,7 @@ pub struct MemoryShards {
     shards: Mutex<BTreeMap<ShardId, (Option<Bytes>, ShardState)>>,
     descriptions: Mutex<BTreeMap<ShardId, PackDescription>>,
     is_full: AtomicBool,
+    used_percent: Mutex<u64>,
     /// Reads and probes block while a test holds the write lock.
     pub stall: tokio::sync::RwLock<()>,
     /// Duration of a write.
@@ -35,6 +36,11 @@ pub struct MemoryShards {
 }
 
 impl MemoryShards {
+    /// Sets the share of the disk that is reported as used.
+    pub fn set_used_percent(&self, percent: u64) {
+        *self.used_percent.lock() = percent;
+    }
+
     #[must_use]
     pub fn with_latency(latency: Duration) -> Self {
         Self {
@@ -173,6 +179,11 @@ impl ShardStore for MemoryShards {
 
     fn disks(&self) -> Vec<DiskReport> {
         let is_full = self.is_full.load(Ordering::Relaxed);
+        let free_percent = if is_full {
+            0
+        } else {
+            100 - *self.used_percent.lock()
+        };
         vec![DiskReport {
             path: "memory".to_owned(),
             class: Tier::Hot,
@@ -182,7 +193,7 @@ impl ShardStore for MemoryShards {
                 DiskState::Healthy
             },
             total_bytes: 1 << 40,
-            available_bytes: if is_full { 0 } else { 1 << 40 },
+            available_bytes: (1 << 40) * free_percent / 100,
             error: None,
         }]
     }

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::model::chunk::ChunkOwner;
 use crate::model::errors::RegionError;
+use crate::model::health::{Condition, Severity, Subject};
 use crate::model::pack::{Pack, PackState, ShardId};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::quarantine::{Amount, UnknownKind};
@@ -90,6 +91,16 @@ fn finish_scan(region: &PackRegion, ticket: &Ticket, result: Result<(), RegionEr
         .stats
         .sweeps
         .finish(ticket, region.chunks.quarantine.amounts(), error);
+    // Every interrupted upload leaves chunks, so chunks alone are not worth a notice.
+    let mut held = region.chunks.quarantine.amounts().into_iter();
+    let has_packs = held.any(|(kind, amount)| kind != UnknownKind::Chunks && amount.count > 0);
+    let notice = has_packs.then(|| Condition {
+        subject: Subject::Shards,
+        severity: Severity::Notice,
+        summary: "unknown object data is in quarantine".to_owned(),
+        remedy: "See `atoll storage status`. Data that an object needs is adopted automatically.".to_owned(),
+    });
+    region.conditions.set("quarantine", notice);
     result.map_err(external)
 }
 

@@ -11,13 +11,28 @@ use crate::model::object::ChunkId;
 use crate::model::quarantine::Uptime;
 use crate::model::record::RowId;
 use crate::model::steady_time::STEP_MAX;
-use crate::ports::store::{Family, Store, StoreError};
+use crate::ports::store::{Family, Store, StoreError, WriteSet};
 use crate::wire::keys::references::{ReferenceKey, Referrer};
 use crate::wire::keys::row::RowKey;
+use crate::wire::manifest;
 use crate::wire::values::{decode_held_chunk, decode_unused_since, encode_unused_since};
 
 pub(super) fn reference_key(chunk: ChunkId, referrer: Referrer) -> Vec<u8> {
     ReferenceKey { chunk, referrer }.encode()
+}
+
+/// If a chunk is a manifest, returns the chunks that it lists and the writes that index them.
+pub(super) fn manifest_references(id: ChunkId, bytes: &[u8]) -> Option<(Vec<ChunkId>, WriteSet)> {
+    let listed: Vec<ChunkId> = manifest::decode(bytes)?.iter().map(|chunk| chunk.id).collect();
+    let mut references = WriteSet::new();
+    for chunk in listed.iter().chain([&id]) {
+        references.put(
+            Family::References,
+            &reference_key(*chunk, Referrer::Manifest(id)),
+            &[],
+        );
+    }
+    Some((listed, references))
 }
 
 /// Visits a chunk's entries in the reference index. The marker for an unreferenced chunk comes

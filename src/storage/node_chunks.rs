@@ -29,7 +29,7 @@ use crate::ports::clock::Clock;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet, commit};
 use crate::storage::chunk_demand::{DemandReader, is_expanded, unexpanded_manifests};
 use crate::storage::chunk_references::{
-    ReferenceStatus, Referrers, needed_by, reference_key, referenced_after,
+    ReferenceStatus, Referrers, manifest_references, needed_by, reference_key, referenced_after,
 };
 use crate::storage::chunk_sweeps::ChunkSweeps;
 use crate::storage::database::Database;
@@ -167,17 +167,11 @@ impl NodeChunks {
     /// # Errors
     /// [`ChunkError::Store`].
     pub async fn put(&self, chunk: Chunk) -> Result<(ChunkId, Vec<ChunkId>), ChunkError> {
-        let Some(listed) = manifest::decode(chunk.bytes()) else {
+        let id = chunk.id();
+        let Some((listed, references)) = manifest_references(id, chunk.bytes()) else {
             return Ok((self.chunks.put(chunk).await?, Vec::new()));
         };
-        let id = chunk.id();
-        let listed: Vec<ChunkId> = listed.iter().map(|chunk| chunk.id).collect();
         let guard = self.manifests.read().await;
-        let mut references = WriteSet::new();
-        for chunk in listed.iter().chain([&id]) {
-            let key = reference_key(*chunk, Referrer::Manifest(id));
-            references.put(Family::References, &key, &[]);
-        }
         // Synced, because the manifest survives a crash and its references must too.
         self.write(references, Durability::Synced).await?;
         let put = self.chunks.put(chunk).await;

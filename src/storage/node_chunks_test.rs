@@ -207,6 +207,25 @@ async fn chunk_without_a_deletion_is_quarantined_regardless_of_the_wall_clock() 
 }
 
 #[tokio::test]
+async fn manifest_on_an_adopted_disk_protects_its_chunks() {
+    let data = tempfile::tempdir().unwrap();
+    let open = |fixture: &Fixture| {
+        let store = Arc::<MemoryStore>::clone(&fixture.store);
+        let clock = Arc::<ManualClock>::clone(&fixture.clock);
+        FileChunks::open(Disks::new(data.path(), 0), store, None, clock).unwrap()
+    };
+    let listed = ChunkId::in_default_scope(b"a");
+    let manifest = open(&Fixture::new())
+        .put(encode_manifest(&[listed]).into())
+        .await
+        .unwrap();
+    let fixture = Fixture::new();
+    drop(open(&fixture));
+    fixture.set_referenced(1, &[manifest], true);
+    assert_eq!(fixture.chunks.referenced(vec![listed]).await.unwrap(), [listed]);
+}
+
+#[tokio::test]
 async fn manifest_retains_its_chunks_until_collected() {
     let fixture = Fixture::new();
     let (a, b) = (fixture.put(b"a").await, fixture.put(b"b").await);

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Invariant 23 (docs/internals/architecture.md): once a put returns, the chunk stays intact until
-//! a removal that starts later. This module must not depend on how chunks are referenced.
+//! a removal that starts later. Only recovery may depend on how chunks are referenced.
 
 mod check;
 mod index;

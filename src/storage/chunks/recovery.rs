@@ -9,10 +9,13 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::index::Index;
 use super::segment::{self, OpenSegment};
 use crate::model::limits;
 use crate::ports::store::{Durability, Store, StoreError};
+use crate::storage::chunk_references::manifest_references;
 use crate::storage::cipher::Cipher;
 use crate::storage::disks::{Disk, Disks, store_error};
 use crate::wire::chunks::{RecordHeader, SegmentHeader, SegmentNumber};
@@ -166,9 +169,13 @@ fn replay_segment(index: &Index, path: &Path, number: SegmentNumber) -> Result<(
         changes.segment(number).end = end;
         changes.segment(number).is_encrypted = cipher.is_some();
         for _ in 0..limits::CHUNK_BATCH_MAX {
-            let Some((offset, record)) = next_record(&file, end, size, cipher).map_err(failed)? else {
+            let Some((offset, record, bytes)) = next_record(&file, end, size, cipher).map_err(failed)? else {
                 break;
             };
+            // Invariant 24: the references were lost or rolled back together with the index.
+            if let Some((_, references)) = manifest_references(record.id, &bytes) {
+                index.store().write(&[references], Durability::Deferred)?;
+            }
             changes.add(number, offset, &record)?;
             end = offset + record.record_bytes(cipher.is_some());
         }
@@ -193,7 +200,7 @@ fn next_record(
     mut offset: u64,
     size: u64,
     cipher: Option<&Cipher>,
-) -> io::Result<Option<(u64, RecordHeader)>> {
+) -> io::Result<Option<(u64, RecordHeader, Bytes)>> {
     let mut search_end = offset + RECORD_BYTES_MAX;
     while offset < size.min(search_end) {
         // The search passes through chunk data, in which a client can imitate a header.
@@ -206,8 +213,11 @@ fn next_record(
             offset += 1;
             continue;
         };
-        if header.size.is_none() || segment::read_bytes(file, offset, &header, cipher)?.is_some() {
-            return Ok(Some((offset, header)));
+        if header.size.is_none() {
+            return Ok(Some((offset, header, Bytes::new())));
+        }
+        if let Some(bytes) = segment::read_bytes(file, offset, &header, cipher)? {
+            return Ok(Some((offset, header, bytes)));
         }
         offset += header.record_bytes(cipher.is_some());
         search_end = offset + RECORD_BYTES_MAX;

@@ -194,7 +194,7 @@ async fn encrypted_disks_are_adopted_after_two_nodes_lose_their_data_directories
     for node in lost {
         node.start().await;
     }
-    let recover = ["node", "recover", "us-east-2", "us-east-3", "--yes"];
+    let recover = ["node", "recover", "us-east-2", "us-east-3", "--yes", "--force"];
     wait_until("the region has detected the loss", async || {
         let output = run(&cluster, &recover);
         check(output.code == Some(0), output.stderr)

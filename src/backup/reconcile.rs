@@ -24,7 +24,7 @@ use crate::model::feed::{Event, Selector, Value};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, PartitionCount, PartitionId};
 use crate::model::notification::{Cause, EventType, Notification};
-use crate::model::object::{ChunkId, NULL_VERSION, ObjectBytes, ObjectVersion};
+use crate::model::object::{NULL_VERSION, ObjectBytes, ObjectVersion};
 use crate::model::partitioning::partition_of;
 use crate::model::record::{RecordId, RecordType, RowId};
 use crate::model::request::{Action, Operation, Precondition, Query, Transaction, WriteRequest};

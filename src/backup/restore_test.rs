@@ -21,7 +21,7 @@ use crate::model::session::Consistency;
 use crate::node::NodePorts;
 use crate::node::placed_features_test::with_auth_key;
 use crate::node::test_cluster::objects::{content, destination, key, photos, version_of};
-use crate::node::test_cluster::{ClusterBuilder, ClusterNode, TestCluster, until};
+use crate::node::test_cluster::{ClusterBuilder, ClusterNode, until};
 use crate::ports::cold::ColdTier;
 use crate::storage::MemoryCold;
 

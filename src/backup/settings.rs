@@ -1,4 +1,4 @@
-//! Determines the settings that a restore changes, and those that it leaves different.
+//! Determines the settings that a restore changes, and the differences that remain.
 //!
 //! The settings are destructured without `..`, so a new setting does not compile until this file
 //! handles it. Bucket documents are copied whatever their names.

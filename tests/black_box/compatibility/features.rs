@@ -11,6 +11,7 @@ use axum::http::StatusCode;
 
 use super::{ARCHIVES, archives, create_access_key, output, prepare, run, start, tar};
 use crate::harness::{Cluster, atoll, check, free_port, wait_until};
+use crate::lost_disks::NO_FEED_HISTORY;
 
 /// The commands that populate a new archive.
 const WRITES: &[&str] = &[
@@ -25,7 +26,7 @@ const WRITES: &[&str] = &[
     "object lock vault/retained --mode compliance --until 2099-01-31T00:00:00Z",
     "object put large vault/held",
     "object lock vault/held --legal-hold on",
-    "bucket lock vault --mode governance --days 30",
+    "bucket lock vault --enable --mode governance --days 30",
     "put users erased value",
     "erase key users erased --yes",
     "put events rejected-event value",
@@ -46,7 +47,7 @@ const READS: &[(&str, &str)] = &[
     ("get copy greeting", "hello"),
     ("bucket lock vault", "30 days"),
     ("object stat vault/retained", "2099-01-31"),
-    ("object stat vault/held", "legal hold"),
+    ("object stat vault/held", "legal-hold  ON"),
 ];
 
 /// Like [`READS`], but for state that expires.
@@ -72,7 +73,7 @@ async fn prepare_node(backup: &str, webhook_port: u16) -> Cluster {
             "{text}[[backup]]\nname = \"placed\"\nplacement = \"home\"\ntarget = \"{dir}/placed\"\n\
              key_file = \"{dir}/keys/root.key\"\n{backup}\n\
              [[sink]]\nname = \"hook\"\nurl = \"http://127.0.0.1:{webhook_port}\"\n\
-             namespaces = [\"events\"]\nmax_attempts = 1\n"
+             namespaces = [\"events\"]\nmax_attempts = 1\n{NO_FEED_HISTORY}"
         )
     });
     cluster

@@ -273,7 +273,7 @@ async function details(target) {
               dangerButton(
                 "Remove",
                 node,
-                "The node's replicas move to the remaining nodes of the region.",
+                "The node's replicas move to the remaining nodes of the region. Keep its disks until atoll node check destroy succeeds.",
                 change(`nodes/${node}/remove`),
               ),
           )),

@@ -132,7 +132,7 @@ async fn apply(
     context: &Context,
     change: &ChangeArgs,
     action: &str,
-    flags: &[&str],
+    flags: &[&'static str],
     is_done: impl Fn(Option<&RegionNode>) -> bool,
 ) -> Result<Vec<DataDurability>, CliError> {
     let client = durability::survey_client(context)?;

@@ -257,7 +257,7 @@ impl Client {
         &self,
         node: NodeId,
         action: &str,
-        flags: &[&str],
+        flags: &[&'static str],
     ) -> Result<(), ClientError> {
         let path = RequestPath::new("/v1/cluster/nodes")
             .segment(node.as_str())?
@@ -272,7 +272,7 @@ impl Client {
     pub(crate) async fn recover_nodes(
         &self,
         lost: &[NodeId],
-        flags: &[&str],
+        flags: &[&'static str],
     ) -> Result<WithRawJson<Recovery>, ClientError> {
         let lost: Vec<&str> = lost.iter().map(NodeId::as_str).collect();
         let path = RequestPath::new("/v1/cluster/nodes/recover").query("lost", &lost.join(","));

@@ -216,6 +216,6 @@ mod tests {
             output.contains("us-1") && output.contains("unreachable") && output.contains("setup failed"),
             "{output}"
         );
-        assert_eq!(as_json(&reports)[1]["reachable"], false);
+        assert_eq!(as_json(&reports, &Redundancy::default())[1]["reachable"], false);
     }
 }

@@ -15,6 +15,7 @@ use crate::model::durability::DurabilityState;
 use crate::model::health::Subject;
 
 /// The redundancy of each region that responded.
+#[derive(Default)]
 pub(super) struct Redundancy(BTreeMap<String, Result<RegionDurability, ClientError>>);
 
 impl Redundancy {

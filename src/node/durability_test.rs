@@ -45,7 +45,7 @@ async fn last_copy_on_a_node_of_the_previous_release_blocks_its_removal() {
             supported_level: if name == "us-1" {
                 FeatureLevel::LATEST
             } else {
-                FeatureLevel::V2
+                FeatureLevel(2)
             },
             ..ports
         });

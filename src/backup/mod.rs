@@ -57,7 +57,7 @@ pub(crate) use cold::S3ColdStore;
 pub(crate) use error::BackupError;
 pub(crate) use jobs::{Job, JobKind, Jobs, Progress, Report};
 pub(crate) use manifest::Manifest;
-pub(crate) use owned_cold::{ColdClaim, OwnedColdStore};
+pub(crate) use owned_cold::OwnedColdStore;
 pub(crate) use restore::{RestorePoint, RestoreRequest, RestoreScope};
 pub(crate) use service::Backups;
 pub(crate) use sites::Sites;

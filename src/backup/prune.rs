@@ -2,7 +2,7 @@
 //!
 //! Files are deleted only after a manifest without them and a deletion record are durable.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -97,7 +97,7 @@ pub(super) async fn referenced_chunks(
     let reads = stream::iter(readers).map(|reader| async move { (reader.id, reader.references().await) });
     let mut reads = reads.buffer_unordered(FILES_IN_FLIGHT).boxed();
     let mut referenced = HashSet::new();
-    let mut unreadable = HashSet::new();
+    let mut unreadable = BTreeSet::new();
     while let Some((id, hashes)) = reads.next().await {
         match hashes {
             Err(error) if error.is_corruption() => {

@@ -68,6 +68,7 @@ impl Worker for ArchiveWorker {
             self.archiver = None;
             self.archive_at = Instant::now();
             self.set_failures(0);
+            self.report("verified", false);
             backups.publish(self.config.name, None);
             activity.set_retry_pending(false);
             return Ok(Next::Scheduled);
@@ -90,6 +91,7 @@ impl Worker for ArchiveWorker {
             let verified = self.step(Step::Verify { restart: false }, progress).await;
             // Verification takes at most half of the time.
             self.verify_at = Instant::now() + now.elapsed();
+            self.report("verified", matches!(verified, Err(BackupError::Access { .. })));
             verified.map_err(external)?;
         }
         if now < self.archive_at && !self.needs_repair() {
@@ -178,16 +180,21 @@ impl ArchiveWorker {
 
     fn set_failures(&mut self, failures: u32) {
         self.failures = failures;
+        self.report("written", failures >= FAILURES_REPORTED);
+    }
+
+    /// Reports to health whether the backup cannot be written or verified.
+    fn report(&self, action: &str, is_failing: bool) {
         let name = self.config.name;
-        let condition = (failures >= FAILURES_REPORTED).then(|| Condition {
+        let condition = is_failing.then(|| Condition {
             subject: Subject::Backups,
             severity: Severity::AtRisk,
-            summary: format!("backup {name} cannot be written"),
+            summary: format!("backup {name} cannot be {action}"),
             remedy: "fix the cause that `atoll worker list --errors` shows".to_owned(),
         });
         self.backups
             .conditions
-            .set(&format!("backup/{name}/writes"), condition);
+            .set(&format!("backup/{name}/{action}"), condition);
     }
 
     /// Executes a step, and returns the number of bytes by which it changed the size of the backup.
@@ -294,6 +301,7 @@ impl ArchiveWorker {
             }
             self.step(Step::Verify { restart: false }, progress).await?;
         }
+        self.report("verified", false);
         Ok(())
     }
 

@@ -20,7 +20,7 @@ use crate::model::limits;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::vector::VersionVector;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::partition::{ReadError, read_position};
+use crate::storage::partition::{ReadError, read_state};
 use crate::supervision::{Activity, Failure, Next, Throttle, Worker, external};
 use crate::topology::identity::NodeIdentity;
 use crate::wire::erasure::{PENDING_PREFIX, RECEIPT_PREFIX};
@@ -42,7 +42,7 @@ pub(crate) fn track_rollbacks(store: &dyn Store, identity: &NodeIdentity) -> Res
     }
     let mut is_empty = true;
     for partition in identity.partitions.ids() {
-        is_empty &= read_position(store, partition)?.vector.is_empty();
+        is_empty &= read_state(store, partition)?.vector.is_empty();
     }
     if is_empty {
         return Ok(());

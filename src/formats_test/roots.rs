@@ -2,13 +2,18 @@
 
 use super::sampler::Sampler;
 use crate::{
-    api, auth, backup, catalog, coordinator, health, model, objects, sinks, storage, supervision, wire,
+    api, auth, backup, catalog, cli, coordinator, health, model, objects, sinks, storage, supervision, wire,
 };
 
 /// Serializable types that are never encoded with the binary codec and have no golden bytes.
 pub(super) const TEXT_FORMATS: &[&str] = &[
     // Defined by the OpenID Connect specification.
     "atoll::auth::oidc::discovery::Metadata",
+    // Bodies of the HTTP API.
+    "atoll::health::durability::DataDurability",
+    "atoll::health::durability::DurabilityReport",
+    "atoll::health::problems::HealthProblem",
+    "atoll::model::durability::findings::DurabilityState",
     // Flattened or untagged JSON, pinned by the tests of its module and by `tests/compatibility`.
     "atoll::auth::audit::line::Line",
     "atoll::node::encryption::DataKeyFile",
@@ -29,10 +34,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<backup::batch::Blob>();
     sampler.add::<backup::manifest::Reference>();
     sampler.add::<backup::manifest::Root>();
-    sampler.add::<model::backup_state::BackupState>();
-    sampler.add::<model::ownership::Owner>();
-    sampler.add::<model::ownership::Site>();
     sampler.add::<catalog::dns_drains::DnsDrain>();
+    sampler.add::<cli::recovery_secrets::RecoverySecrets>();
     sampler.add::<coordinator::departure_survey::UnshippedRange>();
     sampler.add::<coordinator::elections::Reservation>();
     sampler.add::<coordinator::response::Response>();
@@ -40,6 +43,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<health::status::StatusView>();
     sampler.add::<model::access::AccessKey>();
     sampler.add::<model::access::SealedSecret>();
+    sampler.add::<model::backup_state::BackupState>();
     sampler.add::<model::binding::BindingState>();
     sampler.add::<model::bucket::Bucket>();
     sampler.add::<model::change::Commit>();
@@ -52,21 +56,31 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<model::lineage::Lineage>();
     sampler.add::<model::notification::Rule>();
     sampler.add::<model::object::ObjectValue>();
+    sampler.add::<model::ownership::Owner>();
+    sampler.add::<model::ownership::Site>();
     sampler.add::<model::pack::CatalogTotals>();
     sampler.add::<model::pack::Extent>();
     sampler.add::<model::pack::Pack>();
+    sampler.add::<model::pack::PackDescription>();
     sampler.add::<model::pack::ShardState>();
     sampler.add::<model::partition::PartitionState>();
     sampler.add::<model::pauses::LinkPause>();
     sampler.add::<model::paxos::Acceptor>();
     sampler.add::<model::paxos::Vote>();
     sampler.add::<model::policy::Acl>();
+    sampler.add::<model::quarantine::Evidence>();
+    sampler.add::<model::quarantine::HeldChunk>();
+    sampler.add::<model::quarantine::HeldPack>();
+    sampler.add::<model::quarantine::QuarantineReport>();
+    sampler.add::<model::quarantine::Release>();
+    sampler.add::<model::quarantine::UnknownKind>();
     sampler.add::<model::region_list::RegionList>();
     sampler.add::<model::request::Applied>();
     sampler.add::<model::request::BatchRejection>();
     sampler.add::<model::results::DigestView>();
     sampler.add::<model::rows::Row>();
     sampler.add::<model::rows::Summary>();
+    sampler.add::<model::storage_report::Reclaimable>();
     sampler.add::<model::storage_report::StorageReport>();
     sampler.add::<model::usage::Usage>();
     sampler.add::<objects::ScanPosition>();
@@ -78,6 +92,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<wire::chunks::ChunkLocation>();
     sampler.add::<wire::chunks::SegmentUsage>();
     sampler.add::<wire::consumer::Consumer>();
+    sampler.add::<wire::durability::HeldPartitions>();
+    sampler.add::<wire::durability::NodeReport>();
     sampler.add::<wire::group::BatchHeader>();
     sampler.add::<wire::group::GroupRequest>();
     sampler.add::<wire::group::GroupResponse>();
@@ -86,9 +102,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<wire::messages::Commits>();
     sampler.add::<wire::messages::Message>();
     sampler.add::<wire::namespace::StoredTakeover>();
-    sampler.add::<wire::packs::Survey>();
     sampler.add::<wire::packs::ReleaseSurvey>();
-    sampler.add::<model::storage_report::Reclaimable>();
+    sampler.add::<wire::packs::Survey>();
     sampler.add::<wire::raft::StoredApplied>();
     sampler.add::<wire::raft::StoredDrop>();
     sampler.add::<wire::raft::StoredEntry>();

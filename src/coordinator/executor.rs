@@ -56,11 +56,12 @@ pub struct Executor {
 impl Executor {
     /// Executes a request, forwarding it if necessary. Dropping the future does not undo its
     /// writes.
+    // Without the `Send` bound, the compiler analyzes the whole request path again for each caller.
     pub(crate) fn execute<'a>(
         &'a self,
         request: &'a Request,
         admission: &'a Admission,
-    ) -> impl Future<Output = Response> {
+    ) -> impl Future<Output = Response> + Send {
         let started_at = Instant::now();
         let execution = Execution {
             executor: self,

@@ -94,6 +94,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<wire::consumer::Consumer>();
     sampler.add::<wire::durability::HeldPartitions>();
     sampler.add::<wire::durability::NodeReport>();
+    sampler.add::<wire::durability::HeldPartitions>();
+    sampler.add::<wire::durability::NodeReport>();
     sampler.add::<wire::group::BatchHeader>();
     sampler.add::<wire::group::GroupRequest>();
     sampler.add::<wire::group::GroupResponse>();

@@ -9,6 +9,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, timeout};
 
+use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::coordinator::durability::census::{Census, CensusError};
 use crate::coordinator::durability::inventory::Inventory;
@@ -34,6 +35,7 @@ type Surveyed = Result<(Arc<SurveyResult>, Vec<String>), RegionError>;
 
 /// Surveys one engine, and the placement engines that it hosts.
 pub(crate) struct Surveyor {
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) inventory: Arc<Inventory>,
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
     /// Empty in a placement engine.
@@ -91,6 +93,10 @@ impl Surveyor {
             .expected(&self.inventory.peers, self.inventory.identity.region)
         {
             let name = placement.id.name;
+            // A new placement cannot start until a failed node is removed, and has no data to lose.
+            if engine.is_none() && self.namespaces.bindings.bound_to(name).is_empty() {
+                continue;
+            }
             let stopped = RegionError::unavailable(format!(
                 "the engine of placement {name} is not running on this node: see `atoll status`, or use another node"
             ));

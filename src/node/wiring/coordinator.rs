@@ -239,7 +239,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let inventory = component!(Inventory:
         node.{identity, database, peers, groups, health_checker}, raft, local_chunks);
     let surveyors = Arc::clone(&node.operations.surveyors);
-    let surveyor = component!(Surveyor: node.{}, inventory, chunk_replicator, surveyors);
+    let surveyor = component!(Surveyor: node.{namespaces}, inventory, chunk_replicator, surveyors);
     let engines = Arc::clone(&node.operations.node_admins);
     let node_admin = component!(NodeAdmin:
         node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs, surveyor);

@@ -280,6 +280,7 @@ impl Registry {
             })?;
             self.disks.insert(path.clone(), volume);
         }
+        self.check_removals(configured)?;
         self.disks
             .retain(|path, _| configured.iter().any(|disk| disk.path == *path));
         for (path, marker) in self.markers() {
@@ -291,6 +292,21 @@ impl Registry {
             self.store()?;
         }
         Ok(configured.iter().map(|disk| self.marker(&disk.path)).collect())
+    }
+
+    /// Rejects a configuration that omits a mounted disk with object data.
+    fn check_removals(&self, configured: &[DiskConfig]) -> Result<(), DiskError> {
+        let kept: Vec<PathBuf> = configured
+            .iter()
+            .flat_map(|disk| self.data.join(&disk.path).canonicalize())
+            .collect();
+        for (path, marker) in self.markers() {
+            let is_removed = path.canonicalize().is_ok_and(|path| !kept.contains(&path));
+            if is_removed && marker.verify(&path).is_ok() && has_object_data(&path) {
+                return Err(DiskError::NotDrained(path));
+            }
+        }
+        Ok(())
     }
 
     /// Rejects directories that overlap after symbolic links and bind mounts are resolved.

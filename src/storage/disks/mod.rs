@@ -228,21 +228,6 @@ impl Disk {
     }
 }
 
-/// Rejects a configuration that omits a mounted disk with object data.
-fn check_removals(data: &Path, configured: &[DiskConfig]) -> Result<(), DiskError> {
-    let kept: Vec<PathBuf> = configured
-        .iter()
-        .flat_map(|disk| data.join(&disk.path).canonicalize())
-        .collect();
-    for (path, marker) in Registry::load(data)?.markers() {
-        let is_removed = path.canonicalize().is_ok_and(|path| !kept.contains(&path));
-        if is_removed && marker.verify(&path).is_ok() && has_object_data(&path) {
-            return Err(DiskError::NotDrained(path));
-        }
-    }
-    Ok(())
-}
-
 /// Returns whether any engine has a segment or a shard below `root`.
 fn has_object_data(root: &Path) -> bool {
     let entries = |path: &Path| {
@@ -326,7 +311,6 @@ impl Disks {
     pub fn configure(&self, configured: &[DiskConfig]) -> Result<(), DiskError> {
         let previous = self.all();
         let data = &previous[0];
-        check_removals(&data.path, configured)?;
         let markers = Registry::load(&data.path)?.update(configured, self.owner.clone())?;
         let mut disks = vec![Arc::clone(data)];
         for (config, (path, marker)) in configured.iter().zip(markers) {

@@ -86,8 +86,9 @@ impl Sampler {
         self.lines.values().cloned().collect()
     }
 
+    /// Returns whether the name of a visited type ends with `path`.
     pub(super) fn has_visited(&self, path: &str) -> bool {
-        self.types.contains(path)
+        self.types.iter().any(|visited| visited.ends_with(path))
     }
 
     fn value<'de, S: DeserializeSeed<'de>>(&mut self, value: S, seed: u8) -> Result<S::Value, Error> {

@@ -59,13 +59,14 @@ impl Source {
             words.find(|word| ["struct", "enum"].contains(word))?;
             words.next()
         });
+        let identifier =
+            |text: &str| -> String { text.chars().take_while(char::is_ascii_alphanumeric).collect() };
+        let derived = derived.map(|item| format!("{}::{}", self.module, identifier(item)));
+        // A manual implementation can be in another module than its type.
         let implemented = self.text.split("\nimpl Serialize for ").skip(1);
-        let names = derived
-            .chain(implemented)
-            .filter_map(|item| item.split(|c: char| !c.is_alphanumeric()).next());
-        names
-            .filter(|name| !name.is_empty())
-            .map(|name| format!("{}::{name}", self.module))
+        derived
+            .chain(implemented.map(|item| format!("::{}", identifier(item))))
+            .filter(|path| !path.ends_with(':'))
             .collect()
     }
 

@@ -43,7 +43,8 @@ pub(super) async fn find_restore_point(
     let mut manifest = Manifest::load(target).await?;
     let is_archived = match point {
         RestorePoint::Newest => manifest.newest_time().is_some(),
-        RestorePoint::At(time) => Some(time) <= manifest.newest_time(),
+        // A region that was unreachable may have delivered earlier writes since the last round.
+        RestorePoint::At(time) => Some(time) <= manifest.unconfirmed_since().or(manifest.newest_time()),
         RestorePoint::EndOfLog => true,
     };
     let config = backups.config(job.backup)?;

@@ -2,7 +2,7 @@
 //!
 //! Files are deleted only after a manifest without them and a deletion record are durable.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -97,25 +97,22 @@ pub(super) async fn referenced_chunks(
     let reads = stream::iter(readers).map(|reader| async move { (reader.id, reader.references().await) });
     let mut reads = reads.buffer_unordered(FILES_IN_FLIGHT).boxed();
     let mut referenced = HashSet::new();
-    let mut unreadable = BTreeSet::new();
+    let mut has_unreadable = false;
     while let Some((id, hashes)) = reads.next().await {
         match hashes {
             Err(error) if error.is_corruption() => {
                 writer.manifest.on_damage(id, &error);
-                unreadable.insert(id);
+                has_unreadable = true;
             }
             hashes => referenced.extend(hashes?),
         }
         progress.advance(1);
     }
-    // An unreadable batch may refer to any chunk that precedes it, so those chunks are kept until
-    // the batch expires.
-    let batches = &writer.manifest.batches;
-    let end = batches.iter().rposition(|batch| unreadable.contains(&batch.id));
-    for batch in &batches[..end.unwrap_or(0)] {
-        if batch.kind == BatchKind::Chunks {
-            let index = intact(BatchReader::new(&writer.target, batch.id).index().await)?;
-            referenced.extend(index.iter().flatten().filter_map(hash_of));
+    // An unreadable batch may refer to any chunk, so all chunks are kept until that batch expires.
+    if has_unreadable {
+        let mut indexes = indexes(&writer.target, &writer.manifest);
+        while let Some((_, index)) = indexes.next().await {
+            referenced.extend(intact(index)?.iter().flatten().filter_map(hash_of));
         }
     }
     Ok((!writer.manifest.state.needs_repair()).then_some(referenced))

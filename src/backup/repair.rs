@@ -113,7 +113,7 @@ pub(super) async fn repair(archiver: &mut Archiver, progress: &Progress) -> Resu
         .damaged
         .values_mut()
         .for_each(|damage| *damage = Damage::Bypassed);
-    damaged.retain(|batch| is_redundant_snapshot(manifest, batch));
+    damaged.retain(|batch| manifest.state.verify_next.is_none() && is_redundant_snapshot(manifest, batch));
     remove_batches(
         &mut archiver.writer,
         damaged.iter().map(|batch| batch.id).collect(),

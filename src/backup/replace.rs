@@ -98,8 +98,8 @@ impl Target {
         if current != expected.bytes {
             return Ok(current == Some(bytes));
         }
-        // The comparison is all that a service without conditional writes allows.
-        if error.to_string().contains("NotImplemented") {
+        // A service without conditional writes allows only the comparison.
+        if error.to_string().contains("NotImplemented") || (expected.exists() && expected.e_tag.is_none()) {
             return self.put(name, bytes).await.map(|()| true);
         }
         Err(BackupError::access("write", self.describe(name), &error))

@@ -33,7 +33,7 @@ impl Fingerprint {
             ]),
             mount: Self::hash(&[&metadata.dev().to_be_bytes(), &boot]),
             // RocksDB writes this file once.
-            is_copy: Self::is_copied_file(&path.join("IDENTITY")),
+            is_copy: Self::is_copied_file(&path.join("db/IDENTITY")),
         })
     }
 

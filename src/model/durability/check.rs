@@ -87,6 +87,10 @@ impl Check {
         } else {
             &self.stores
         };
+        // Any disk may have unreadable data in quarantine, from which it can still be recovered.
+        if self.intent == Intent::Destroy && data.is_unreadable() && !targets.is_empty() {
+            return Some(Hazard::LastCopy);
+        }
         let may_hold = self.has_unknown_target && self.intent != Intent::Stop && data.is_degraded();
         if data.elsewhere == Elsewhere::ColdStore || !(may_hold || data.is_on_any(targets)) {
             return None;

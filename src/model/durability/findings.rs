@@ -8,7 +8,8 @@ use crate::model::durability::redundancy::{Elsewhere, Redundancy, quantity};
 use crate::model::health::{Condition, Severity, Subject};
 
 const LOST: &str = "`atoll status` and `atoll verify` name the objects. Reattach any disks that were \
-    removed, or run `atoll backup restore --lost`. Otherwise, upload the objects again or delete them.";
+    removed and run `atoll storage rebuild`, or run `atoll backup restore --lost`. \
+    Otherwise, upload the objects again or delete them.";
 const UNAVAILABLE: &str = "Start the unreachable nodes and regions, and do not erase their disks. \
     `atoll verify` lists the affected objects.";
 const REBUILDING: &str = "Repair is in progress. Run `atoll node check` before you stop or replace a node.";

@@ -1,6 +1,6 @@
 //! The evidence about one partition or chunk.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::health::Subject;
 use crate::model::ids::NodeId;
@@ -9,7 +9,7 @@ use crate::model::ids::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holders {
     pub nodes: Vec<NodeId>,
-    /// Number of nodes that must remain.
+    /// Number of entries that must remain.
     pub needed: usize,
 }
 
@@ -22,8 +22,13 @@ impl Holders {
 
     /// Returns how many nodes can fail in addition to `gone`, or `None` if too few remain.
     pub(super) fn spare(&self, gone: &BTreeSet<NodeId>) -> Option<usize> {
-        let remaining = self.nodes.iter().filter(|node| !gone.contains(node));
-        remaining.count().checked_sub(self.needed)
+        let mut pieces = BTreeMap::<NodeId, usize>::new();
+        for node in self.nodes.iter().filter(|node| !gone.contains(node)) {
+            *pieces.entry(*node).or_default() += 1;
+        }
+        let surplus = pieces.values().sum::<usize>().checked_sub(self.needed)?;
+        // After an adoption, one node can have several shards of a stripe.
+        surplus.checked_div(*pieces.values().max()?)
     }
 }
 

@@ -27,15 +27,17 @@ impl Backups {
             .contains(&placement)
     }
 
-    /// Updates the health conditions of restores and of placements without a backup.
-    pub(super) fn report_restore_conditions(&self) {
-        let unrestored = self.check_restored().is_err().then(|| Condition {
+    /// Returns the health condition of an engine that is waiting for its data.
+    pub(super) fn unrestored_condition(&self) -> Option<Condition> {
+        self.check_restored().is_err().then(|| Condition {
             subject: Subject::Rows,
             severity: Severity::Lost,
             summary: "the data has not been restored from its backup".to_owned(),
             remedy: "see `atoll backup jobs`, and run `atoll backup restore --all`".to_owned(),
-        });
-        self.conditions.set("restore", unrestored);
+        })
+    }
+
+    pub(super) fn report_uncovered_placements(&self) {
         let is_backed_up = self.configs.iter().any(|config| config.region.is_some());
         let uncovered: Vec<String> = self
             .uncovered_placements()

@@ -44,7 +44,7 @@ use crate::telemetry::counts::NodeCounters;
 
 /// Interval between checks for jobs and for leadership.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between updates of the health conditions of restores.
+/// Interval between checks for placements that have come into use.
 const GUARD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The configured backups.
@@ -86,7 +86,10 @@ impl Backups {
         if self.configs.iter().any(is_own) {
             supervisor.spawn_periodic(Spec::new("jobs"), schedule, Arc::clone(self), Self::run_next_job);
         }
-        if !self.configs.is_empty() || self.check_restored().is_err() {
+        let weak = Arc::downgrade(self);
+        self.conditions
+            .add_probe(move || weak.upgrade()?.unrestored_condition());
+        if !self.configs.is_empty() {
             let schedule = Schedule::every(GUARD_INTERVAL);
             supervisor.spawn_periodic(
                 Spec::new("restore-guard"),
@@ -279,7 +282,7 @@ impl Backups {
     }
 
     async fn guard(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
-        self.report_restore_conditions();
+        self.report_uncovered_placements();
         if self.is_leader() {
             self.protect_placement().await.map_err(external)?;
         }

@@ -90,7 +90,10 @@ impl HealthChecker {
         let surveyed = survey
             .iter()
             .flat_map(|survey| survey.result.findings.conditions());
-        surveyed.chain(self.conditions.all()).collect()
+        surveyed
+            .chain(self.conditions.all())
+            .chain(self.conditions.probe())
+            .collect()
     }
 
     /// Returns the conditions of this engine and of the placement engines on this node.

@@ -19,6 +19,9 @@ use crate::model::health::Subject;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Time for which a waiting command tolerates an endpoint that is restarting.
 const RETRY_PERIOD: Duration = Duration::from_secs(30);
+/// Time for which a command waits for a backlog from other regions that does not shrink. Continuous
+/// uploads in those regions keep the backlog from ever reaching zero.
+const FETCH_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The operation to check.
 #[derive(Debug, Clone, Copy, ValueEnum, strum::Display)]
@@ -149,6 +152,8 @@ pub(super) fn is_unsupported(error: &ClientError) -> bool {
 pub(super) async fn wait_until_rebuilt(context: &Context) -> Result<DurabilityReport, CliError> {
     let client = survey_client(context)?;
     let mut progress = Progress::new();
+    let mut fewest_remote = u64::MAX;
+    let mut fetched_at = Instant::now();
     loop {
         let surveyed = with_spinner(client.survey_durability()).await.map_err(|error| {
             CliError::Input(format!(
@@ -157,16 +162,21 @@ pub(super) async fn wait_until_rebuilt(context: &Context) -> Result<DurabilityRe
                 error.reason()
             ))
         })?;
-        match remaining_work(&surveyed.durability) {
-            Some(work) => progress.pause(work).await,
-            None if surveyed.durability.state == DurabilityState::Unknown => {
-                progress.pause("the redundancy is not known yet".to_owned()).await;
-            }
-            None => {
-                note(&describe(&surveyed.region, &surveyed.durability));
-                return Ok(surveyed.durability);
-            }
+        let report = surveyed.durability;
+        let remote: u64 = report.data.iter().map(|data| data.remote).sum();
+        if remote < fewest_remote {
+            fewest_remote = remote;
+            fetched_at = Instant::now();
         }
+        let is_fetching = remote > 0 && fetched_at.elapsed() < FETCH_STALL_TIMEOUT;
+        let is_pending =
+            |data: &DataDurability| data.rebuilding > data.remote || data.state == DurabilityState::Unknown;
+        if !is_fetching && !report.data.iter().any(is_pending) {
+            note(&describe(&surveyed.region, &report));
+            return Ok(report);
+        }
+        let work = remaining_work(&report).unwrap_or_else(|| "the redundancy is not known yet".to_owned());
+        progress.pause(work).await;
     }
 }
 

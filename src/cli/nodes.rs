@@ -29,7 +29,7 @@ pub(crate) enum NodeCommand {
     Check(CheckArgs),
     /// Add a node listed in regions.toml to the region, or reactivate a drained node
     #[command(
-        after_help = "The node must be running and listed in every node's regions.toml. The command waits until the node has its partitions, chunks and shards. The exit code is 1 if object data is still at risk afterward.
+        after_help = "The node must be running and listed in every node's regions.toml. The command waits until the node has its partitions, chunks and shards. The exit code is 1 if object data is at risk or unreadable afterward.
 Example: add a second node to a single-node region
   atoll node add us-east-2 --endpoint http://127.0.0.1:8101"
     )]
@@ -45,8 +45,8 @@ Example: add a second node to a single-node region
     },
     /// Remove a node from the region, whether or not it is running
     #[command(
-        after_help = "Waits until the other nodes have rebuilt the node's data. Afterward, stop the node and delete \
-         it from regions.toml. Run `atoll node check destroy` before you erase its disks."
+        after_help = "Waits until the other nodes have rebuilt the node's data. Afterward, run `atoll node check \
+         destroy`, stop the node and delete it from regions.toml."
     )]
     Remove {
         #[command(flatten)]
@@ -92,9 +92,12 @@ pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<O
             let data = apply(context, &change, "add", &[], |node| node.is_some_and(is_added)).await?;
             let is_at_risk = |data: &DataDurability| {
                 matches!(data.kind, Subject::Chunks | Subject::Shards)
-                    && data.state == DurabilityState::AtRisk
+                    && data.state >= DurabilityState::AtRisk
             };
-            outcome = Outcome::from(!data.iter().any(is_at_risk));
+            // If several nodes are being added, only the last addition can complete the data.
+            let is_waiting = |node: &RegionNode| node.state == "not_added" && node.reached;
+            let is_last = !client.nodes().await?.1.nodes.iter().any(is_waiting);
+            outcome = Outcome::from(!(is_last && data.iter().any(is_at_risk)));
         }
         NodeCommand::Drain { change, force } => {
             let is_drained = |node: &RegionNode| node.state == "drained" && node.leads == 0;

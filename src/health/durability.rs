@@ -114,6 +114,8 @@ pub(crate) struct DataDurability {
     pub(crate) total: u64,
     /// Number that the region is copying, moving or fetching.
     pub(crate) rebuilding: u64,
+    /// The part of `rebuilding` that only other regions have.
+    pub(crate) remote: u64,
 }
 
 impl DataDurability {
@@ -125,6 +127,7 @@ impl DataDurability {
             failure_tolerance: None,
             total: 0,
             rebuilding: 0,
+            remote: 0,
         }
     }
 }
@@ -195,6 +198,7 @@ impl DurabilityReport {
             self.data.push(DataDurability {
                 failure_tolerance: tally.tolerance.filter(|_| is_current),
                 total: tally.total,
+                remote: tally.remote,
                 rebuilding: tally.rebuilding.saturating_add(tally.remote),
                 ..DataDurability::new(*kind, placement, tally.state().max(best))
             });

@@ -15,7 +15,7 @@ use crate::cli::client::WithRawJson;
 use crate::cli::client::cluster::NodeStatus;
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::survey::{self, SurveyResult, SurveyTarget};
 use crate::cli::text;
 
@@ -61,6 +61,14 @@ pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Outco
         context
             .output
             .raw_line(&(render(&reports) + &redundancy.render()))?;
+    }
+    // The health reasons cover a region whose report did not arrive in time.
+    let reports_loss = |(raw, status): &WithRawJson<NodeStatus>| {
+        !redundancy.covers(&status.region) && raw["reasons"].to_string().contains("data is lost")
+    };
+    if reports.iter().flat_map(|report| &report.result).any(reports_loss) {
+        note("a node reports lost data: run `atoll verify` in its region");
+        return Ok(Outcome::Negative);
     }
     let has_response = reports.iter().any(|report| report.result.is_ok());
     Ok(Outcome::from(has_response && !redundancy.has_unreadable_data()))

@@ -51,6 +51,10 @@ impl Redundancy {
         Self(join_all(queries).await.into_iter().flatten().collect())
     }
 
+    pub(super) fn covers(&self, region: &str) -> bool {
+        self.0.get(region).is_some_and(Result::is_ok)
+    }
+
     /// Returns whether data is lost, or object data is on no reachable node.
     pub(super) fn has_unreadable_data(&self) -> bool {
         self.0

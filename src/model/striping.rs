@@ -207,7 +207,10 @@ impl StripeLayout {
         if free.len() < stripe.shards.len() {
             free = self.select(pack, stripe.scheme, &holders, true);
         }
-        indexes.retain(|index| is_lost(*index) || !free.contains(&holder(*index)));
+        // A node that has adopted another node's disk can hold two shards of a stripe.
+        let is_second =
+            |index: usize| (0..index).any(|other| !is_lost(other) && holder(other) == holder(index));
+        indexes.retain(|index| is_lost(*index) || is_second(*index) || !free.contains(&holder(*index)));
         free.retain(|node| !holders.contains(node));
         indexes.sort_by_key(|index| !is_lost(*index));
         indexes.into_iter().zip(free).collect()

@@ -130,7 +130,7 @@ impl<'a> ColdSweep<'a> {
         }
         let kind = UnknownKind::ColdObjects;
         let contents = self.contents(kind, object).await?;
-        let need = orphans.need(&contents).await?;
+        let need = orphans.need(object.id, &contents).await?;
         if !need.missing.is_empty() {
             orphans.continue_catalog(object.catalog).await?;
             if self.is_in_current_directory(object).await? && !orphans.is_deleted(object.id).await? {
@@ -169,7 +169,7 @@ impl<'a> ColdSweep<'a> {
         let Ok(contents) = self.contents(UnknownKind::ForeignObjects, object).await else {
             return Ok(());
         };
-        let need = self.orphans.need(&contents).await?;
+        let need = self.orphans.need(object.id, &contents).await?;
         if need.missing.is_empty() {
             return Ok(());
         }

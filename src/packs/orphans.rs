@@ -8,14 +8,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use tokio::sync::OnceCell;
+
 use crate::model::chunk::{Chunk, ChunkId, ChunkOwner};
 use crate::model::errors::RegionError;
 use crate::model::limits;
-use crate::model::pack::{Contents, Pack, PackChange, PackId};
+use crate::model::pack::{Contents, Pack, PackChange, PackId, ShardState};
 use crate::model::quarantine::{Amount, UnknownKind};
 use crate::model::storage_class::Tier;
 use crate::packs::reader::PackReader;
-use crate::packs::region::PackRegion;
+use crate::packs::region::{PackRegion, unavailable};
 use crate::packs::writer::PackWriter;
 use crate::ports::clock::Clock as _;
 use crate::storage::Quarantine;
@@ -23,7 +25,7 @@ use crate::storage::Quarantine;
 /// The region's need for the chunks of an unlisted pack.
 #[derive(Default)]
 pub(super) struct Need {
-    /// Referenced chunks that no replica and no listed pack can supply.
+    /// Chunks that must be kept, but that no replica and no listed pack can supply.
     pub(super) missing: BTreeSet<ChunkId>,
     /// Chunks that a listed pack can supply.
     pub(super) packed: BTreeSet<ChunkId>,
@@ -62,6 +64,8 @@ pub(super) struct Orphans<'a> {
     writer: &'a PackWriter,
     /// The owners whose unreferenced chunks an erasure must remove.
     erased: Option<&'a BTreeSet<ChunkOwner>>,
+    /// The result of [`Self::is_all_data_listed`] for this scan.
+    is_all_listed: OnceCell<bool>,
 }
 
 impl<'a> Orphans<'a> {
@@ -72,6 +76,7 @@ impl<'a> Orphans<'a> {
             quarantine: &writer.region.chunks.quarantine,
             writer,
             erased,
+            is_all_listed: OnceCell::new(),
         }
     }
 
@@ -85,9 +90,43 @@ impl<'a> Orphans<'a> {
         Duration::from_millis(age_ms) > self.region.options.pack_interval
     }
 
+    /// Returns whether every active stripe is readable, and this node is missing no chunk. Otherwise,
+    /// a pack with unknown contents may hold the missing data.
+    async fn is_all_data_listed(&self) -> Result<bool, RegionError> {
+        let mut after = None;
+        while let Some(mut packs) = self.region.next_page(&mut after).await? {
+            packs.retain(Pack::is_active);
+            let shards = packs.iter().flat_map(Pack::shards).copied().collect();
+            let states = self.reader.probe(shards).await;
+            for stripe in packs.iter().flat_map(|pack| &pack.stripe) {
+                let present = stripe
+                    .shards
+                    .iter()
+                    .filter(|shard| states.get(&shard.id) == Some(&ShardState::Present));
+                if present.count() < usize::from(stripe.scheme.data) {
+                    return Ok(false);
+                }
+            }
+        }
+        let mut after = None;
+        loop {
+            let missing = self
+                .region
+                .chunks
+                .missing_after(after)
+                .await
+                .map_err(unavailable)?;
+            after = missing.next;
+            if after.is_none() || !missing.ids.is_empty() {
+                return Ok(missing.ids.is_empty());
+            }
+        }
+    }
+
     /// Queries the reachable nodes. Rows on other nodes may need further chunks.
-    pub(super) async fn need(&self, contents: &Contents) -> Result<Need, RegionError> {
+    pub(super) async fn need(&self, pack: PackId, contents: &Contents) -> Result<Need, RegionError> {
         let mut need = Need::default();
+        let mut unknown = Vec::new();
         for page in contents.chunks(limits::CHUNK_PAGE_MAX) {
             let ids: Vec<ChunkId> = page.iter().map(|(id, _)| *id).collect();
             let evidence = self.region.evidence(&ids).await?;
@@ -98,10 +137,20 @@ impl<'a> Orphans<'a> {
                 }
                 if !evidence.is_referenced {
                     need.garbage_owners.insert(id.owner());
+                    unknown.extend((!is_packed && !evidence.is_released).then_some(id));
                 } else if !is_packed && !evidence.has_replica {
                     need.missing.insert(id);
                 }
             }
+        }
+        // An erasure must not delete the unknown chunks of other owners. Once the pack is adopted,
+        // the compactor separates them.
+        if let Some(owners) = self.erased
+            && !need.garbage_owners.is_disjoint(owners)
+            && !self.is_deleted(pack).await?
+        {
+            unknown.retain(|id| !owners.contains(&id.owner()));
+            need.missing.extend(unknown);
         }
         Ok(need)
     }
@@ -167,11 +216,16 @@ impl<'a> Orphans<'a> {
                 // Fails unless the reachable nodes have the latest rows of all partitions.
                 let ids: Vec<ChunkId> = contents.iter().map(|(id, _)| *id).collect();
                 let demands = self.region.survey(&ids, true).await?;
-                let need = self.need(contents).await?;
+                let need = self.need(id, contents).await?;
                 let mut demands = ids.iter().zip(demands);
                 demands.any(|(id, demand)| demand.needs_pack && !need.packed.contains(id))
             }
-            None => self.is_data_missing(),
+            None => {
+                !*self
+                    .is_all_listed
+                    .get_or_try_init(|| self.is_all_data_listed())
+                    .await?
+            }
         };
         if is_needed {
             if is_erased {

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::model::chunk::ChunkId;
 use crate::model::errors::RegionError;
 use crate::model::limits;
+use crate::model::pack::{Pack, PackId, ShardState};
 use crate::model::storage_class::Tier;
 use crate::model::storage_report::{Reclaimable, TierUsage};
 use crate::packs::layout::RegionLayout;
@@ -39,6 +40,32 @@ struct Scan {
 pub(super) struct Packer(pub(super) Arc<PackWriter>);
 
 impl Packer {
+    /// Returns the chunks whose packs exist with full redundancy. A catalog that was rolled back
+    /// lists packs that no longer exist.
+    async fn in_complete_packs(&self, covered: BTreeMap<PackId, (Pack, Vec<ChunkId>)>) -> Vec<ChunkId> {
+        let reader = &self.0.reader;
+        let mut chunks = Vec::new();
+        let mut is_cold_available = true;
+        for (pack, ids) in covered.into_values() {
+            let is_complete = if pack.stripe.is_some() {
+                let states = reader.probe(pack.shards().to_vec()).await;
+                pack.shards()
+                    .iter()
+                    .all(|shard| states.get(&shard.id) == Some(&ShardState::Present))
+            } else if is_cold_available {
+                let exists = reader.is_in_cold_store(pack.id).await;
+                is_cold_available = exists.is_ok();
+                exists.unwrap_or(false)
+            } else {
+                false
+            };
+            if is_complete {
+                chunks.extend(ids);
+            }
+        }
+        chunks
+    }
+
     /// Releases or queues the replicas in one page.
     async fn scan_page(&self, ids: Vec<ChunkId>, scan: &mut Scan) -> Result<(), RegionError> {
         let (writer, region) = (&self.0, &self.0.region);
@@ -49,7 +76,7 @@ impl Packer {
             writer.reader.locate(&ids).await?,
         );
         let mut garbage = Vec::new();
-        let mut covered = BTreeMap::<Tier, Vec<ChunkId>>::new();
+        let mut covered = BTreeMap::<PackId, (Pack, Vec<ChunkId>)>::new();
         for (((id, info), demand), location) in ids.into_iter().zip(infos).zip(demands).zip(located) {
             let (Some(info), pack) = (info, location.map(|(pack, _)| pack)) else {
                 continue;
@@ -61,7 +88,10 @@ impl Packer {
                 // Garbage collection handles unreferenced replicas, whose rows may still arrive.
                 let is_covered = demand.is_referenced() && demand.is_met_by(pack.tier);
                 if is_covered && info.age >= settle_time {
-                    covered.entry(pack.tier).or_default().push(id);
+                    let (_, chunks) = covered
+                        .entry(pack.id)
+                        .or_insert_with(|| (pack.clone(), Vec::new()));
+                    chunks.push(id);
                 }
                 continue;
             }
@@ -78,11 +108,8 @@ impl Packer {
             }
         }
         self.count_garbage(&garbage, &mut scan.reclaimable).await?;
-        for mut covered in covered.into_values() {
-            // A catalog that was rolled back lists packs that no longer exist.
-            let available = Box::pin(writer.reader.available(&covered)).await;
-            let mut available = available.unwrap_or_default().into_iter();
-            covered.retain(|_| available.next() == Some(true));
+        let covered = Box::pin(self.in_complete_packs(covered)).await;
+        if !covered.is_empty() {
             // Refresh the catalog: the pack may have been retired and surveyed before these rows
             // arrived.
             region.catch_up().await?;

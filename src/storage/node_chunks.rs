@@ -511,13 +511,9 @@ impl NodeChunks {
         }
         let ids: Vec<ChunkId> = garbage.iter().map(|chunk| chunk.id).collect();
         let mut infos = self.chunks.describe(&ids).await?.into_iter();
-        // The age is zero if the clock was set back.
-        let recent = Duration::from_millis(1)..=self.quarantine.running_for();
+        let running_for = self.quarantine.running_for();
         garbage.retain(|chunk| {
-            let is_recent = infos
-                .next()
-                .flatten()
-                .is_some_and(|info| recent.contains(&info.age));
+            let is_recent = infos.next().flatten().is_some_and(|info| info.age <= running_for);
             (is_recent && !chunk.may_be_listed) || !self.is_quarantined(chunk)
         });
         Ok(())

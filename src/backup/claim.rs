@@ -313,12 +313,12 @@ impl Claim {
             Purpose::Backup(name) => (Subject::Backups, Severity::AtRisk, format!("backup claim {name}")),
         };
         let remedy = format!(
-            "if this cluster is a clone, give it a target of its own; if it replaces the owner, run \
-             `atoll {command} --force` in region {}",
+            "If this cluster is a clone, give it a target of its own. If it replaces the owner, run \
+             `atoll {command} --force` in region {}.",
             self.sites.local.region
         );
         let error = format!(
-            "this cluster does not own {} at {}, because {reason}, so nothing was changed: {remedy}",
+            "this cluster does not own {} at {}, because {reason}, so nothing was changed. {remedy}",
             self.purpose, target.location
         );
         self.report(Some(Condition {

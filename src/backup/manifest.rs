@@ -225,7 +225,7 @@ impl Manifest {
                 self.state.needs_repair(),
                 Severity::AtRisk,
                 "has damaged files, and is being repaired",
-                "wait for the repair, and check the target's storage",
+                "Wait for the repair, and check the target's storage.",
             ),
             condition(
                 self.state
@@ -234,7 +234,7 @@ impl Manifest {
                     .any(|damage| *damage == Damage::Bypassed),
                 Severity::Notice,
                 "has damaged files that only earlier restore points need",
-                "recover the files from a copy, or let those restore points expire",
+                "Recover the files from a copy, or let those restore points expire.",
             ),
             condition(
                 self.header
@@ -243,19 +243,19 @@ impl Manifest {
                     .any(|(_, since)| *since < overdue),
                 Severity::AtRisk,
                 "is missing object data that no reachable node has",
-                "start the nodes that have the data, or delete the objects and run `atoll backup create --snapshot`",
+                "Start the nodes that have the data, or delete the objects and run `atoll backup create --snapshot`.",
             ),
             condition(
                 self.unconfirmed_since().is_some(),
                 Severity::Notice,
                 "does not contain the writes that an unreachable region has not replicated",
-                "reconnect the region, and those writes are added",
+                "Reconnect the region, and those writes are added.",
             ),
             condition(
                 !self.state.quarantined.is_empty(),
                 Severity::Notice,
                 "has unrecognized batches in quarantine",
-                "copy any that you need, because they are deleted after a week: see `atoll backup list`",
+                "Copy any that you need, because they are deleted after a week: see `atoll backup list`.",
             ),
         ]
     }

@@ -190,7 +190,7 @@ impl ArchiveWorker {
             subject: Subject::Backups,
             severity: Severity::AtRisk,
             summary: format!("backup {name} cannot be {action}"),
-            remedy: "fix the cause that `atoll worker list --errors` shows".to_owned(),
+            remedy: "Fix the cause that `atoll worker list --errors` shows.".to_owned(),
         });
         self.backups
             .conditions

@@ -253,6 +253,25 @@ async fn disk_snapshot_continues_the_backup_only_after_a_forced_claim() {
     assert_restores(&cluster, "earlier", Some(&point), &["old", "new"]);
 }
 
+/// Version 1.0.0 wrote no `owner` file.
+#[tokio::test(flavor = "multi_thread")]
+async fn target_without_an_owner_is_claimed_by_the_original_but_not_by_a_copy() {
+    let cluster = start(1, WRITER).await;
+    let node = cluster.us();
+    node.stop().await;
+    let _ = fs::remove_file(cluster.dir().join("backup/owner"));
+    let original = node.data();
+    let clone = cluster.dir().join("clone");
+    copy(&original, &clone);
+    node.set_data(&clone);
+    node.start().await;
+    run(&cluster, "backup create").expect_stderr(&["this data directory is a copy"]);
+    node.kill();
+    node.set_data(&original);
+    node.start().await;
+    ok(&cluster, "backup create");
+}
+
 /// Forwards connections to `port`. Once `is_armed` is set, withholds one write of the manifest,
 /// and sends its bytes to the returned channel instead.
 fn start_proxy(port: u16, is_armed: Arc<AtomicBool>) -> (u16, mpsc::Receiver<Vec<u8>>) {

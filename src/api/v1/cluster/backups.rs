@@ -254,7 +254,7 @@ impl Backup {
                     .conditions(config.name)
                     .into_iter()
                     .flatten()
-                    .map(|condition| format!("{}: {}", condition.summary, condition.remedy))
+                    .map(|condition| format!("{}. {}", condition.summary, condition.remedy))
                     .collect(),
                 ..Self::default()
             },

@@ -305,7 +305,7 @@ impl Lifecycle {
                     self.counters.lifecycle_expirations[expired as usize].increment();
                 }
                 Err(error @ (RegionError::Internal(_) | RegionError::Unavailable { .. })) => {
-                    walk.error = Some(error)
+                    walk.error = Some(error);
                 }
                 Err(error) => return Err(error),
             }

@@ -290,6 +290,8 @@ struct SpaceWorker(Arc<Sweeper>);
 
 impl Worker for SpaceWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        // Called for its side effect: stops protecting the chunks of writes that have settled.
+        self.0.replicator.local_chunks.chunks_in_doubt();
         let started = Instant::now();
         if !self.0.region.is_low_on_space()
             || Box::pin(self.0.free_space(activity)).await.map_err(external)?

@@ -1,7 +1,7 @@
 //! Moves chunks out of packs that are mostly garbage, in the wrong tier or in an obsolete scheme,
 //! and deletes the packs that are no longer needed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -43,8 +43,8 @@ struct Inspection {
     stored_bytes: u64,
     /// The chunks for which this pack is the indexed location.
     chunks: Vec<(ChunkId, Extent, Demand)>,
-    /// The size of each chunk in `chunks` that no node uses, and the time since its release if known.
-    garbage: Vec<(u64, Option<Duration>)>,
+    /// The chunks in `chunks` that no node uses, each with the time since its release if known.
+    garbage: BTreeMap<ChunkId, Option<Duration>>,
     /// Owners of the chunks that no node uses, whether or not they are indexed.
     garbage_owners: BTreeSet<ChunkOwner>,
 }
@@ -57,11 +57,20 @@ impl Inspection {
             .map_or(self.stored_bytes, Stripe::physical_bytes)
     }
 
+    /// Returns the size of the garbage whose age satisfies `filter`.
+    fn garbage_bytes(&self, filter: impl Fn(Option<Duration>) -> bool) -> u64 {
+        let matching = self
+            .chunks
+            .iter()
+            .filter(|(id, ..)| self.garbage.get(id).is_some_and(|age| filter(*age)));
+        matching.map(|(_, extent, _)| u64::from(extent.stored_len)).sum()
+    }
+
     /// Returns the time since the last release, or `None` if some garbage has no release record.
     fn garbage_age(&self) -> Option<Duration> {
         self.garbage
-            .iter()
-            .try_fold(Duration::MAX, |youngest, (_, age)| Some(youngest.min((*age)?)))
+            .values()
+            .try_fold(Duration::MAX, |youngest, age| Some(youngest.min((*age)?)))
     }
 
     fn live(&self) -> impl Iterator<Item = &(ChunkId, Extent, Demand)> + Clone {
@@ -163,7 +172,7 @@ impl Compactor {
                 pack,
                 stored_bytes: all.iter().map(|(_, extent)| u64::from(extent.stored_len)).sum(),
                 chunks: Vec::new(),
-                garbage: Vec::new(),
+                garbage: BTreeMap::new(),
                 garbage_owners: BTreeSet::new(),
             };
             for ((id, extent), Finding { demand, release }) in all.into_iter().zip(&mut findings) {
@@ -173,9 +182,7 @@ impl Compactor {
                 if indexed.next_if_eq(&(id, extent)).is_some() {
                     inspection.chunks.push((id, extent, demand));
                     if !is_live(&demand) {
-                        inspection
-                            .garbage
-                            .push((extent.stored_len.into(), release.map(Release::age)));
+                        inspection.garbage.insert(id, release.map(Release::age));
                     }
                 }
             }
@@ -330,10 +337,19 @@ impl Compactor {
         let dead_bytes = inspection.stored_bytes.saturating_sub(live_bytes);
         let grace = self.grace(inspection, scan);
         let wait = grace.saturating_sub(inspection.garbage_age().unwrap_or_default());
-        let is_urgent =
-            scan.is_urgent(pack) && dead_bytes * limits::LOW_SPACE_GARBAGE_DIVISOR >= inspection.stored_bytes;
-        if is_urgent && wait.is_zero() && !is_converted {
-            return self.shrink(inspection, scan).await;
+        let is_worthwhile = |bytes: u64| bytes * limits::LOW_SPACE_GARBAGE_DIVISOR >= inspection.stored_bytes;
+        let unknown_bytes = inspection.garbage_bytes(|age| age.is_none());
+        let recent_bytes = inspection.garbage_bytes(|age| age.is_some_and(|age| age < grace));
+        let released_bytes = dead_bytes.saturating_sub(unknown_bytes);
+        let is_urgent = scan.is_urgent(pack) && is_worthwhile(released_bytes);
+        // An erasure would miss the garbage that moves to a new pack.
+        let may_shrink = unknown_bytes + recent_bytes == 0 || !self.writer.region.chunks.sweeps.is_erasing();
+        if is_urgent
+            && may_shrink
+            && is_worthwhile(released_bytes.saturating_sub(recent_bytes))
+            && !is_converted
+        {
+            return self.shrink(inspection, grace, scan).await;
         }
         let physical_bytes = inspection.physical_bytes() * dead_bytes / inspection.stored_bytes.max(1);
         if is_urgent || dead_bytes > live_bytes {
@@ -342,11 +358,7 @@ impl Compactor {
             scan.reclaimable.fragmented_bytes += physical_bytes;
         }
         // Copying the live chunks before the pack can be deleted would only add to the space in use.
-        let recent = inspection
-            .garbage
-            .iter()
-            .filter(|(_, age)| age.is_some_and(|age| age < grace));
-        let kept_bytes = live_bytes + recent.map(|(bytes, _)| bytes).sum::<u64>();
+        let kept_bytes = live_bytes + recent_bytes;
         let is_forced = is_converted || (!is_urgent && 2 * kept_bytes < inspection.stored_bytes);
         scan.moving_bytes += self.queue_moves(inspection, is_forced, &mut scan.queue);
         Ok(())
@@ -380,19 +392,26 @@ impl Compactor {
         Ok(())
     }
 
-    /// Replaces a stripe with a stripe of only its live chunks, which needs room for just one shard
-    /// on each holder.
-    async fn shrink(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RegionError> {
+    /// Replaces a stripe with a stripe without the chunks that were released at least `grace` ago.
+    /// Needs room for just one shard on each holder.
+    async fn shrink(
+        &self,
+        inspection: &Inspection,
+        grace: Duration,
+        scan: &mut Scan,
+    ) -> Result<(), RegionError> {
         let pack = &inspection.pack;
-        let live: Vec<Queued> = inspection
-            .live()
+        let kept: Vec<Queued> = inspection
+            .chunks
+            .iter()
+            .filter(|(id, ..)| inspection.garbage.get(id).is_none_or(|age| *age < Some(grace)))
             .map(|(id, extent, _)| Queued {
                 id: *id,
                 source: Some(pack.id),
                 len: extent.len,
             })
             .collect();
-        Box::pin(self.writer.write_beside(pack, &live, &scan.queue)).await?;
+        Box::pin(self.writer.write_beside(pack, &kept, &scan.queue)).await?;
         for emptied in self.inspect(vec![pack.clone()]).await? {
             if emptied.live().next().is_none() {
                 Box::pin(self.dispose(&emptied, scan)).await?;
@@ -572,7 +591,9 @@ impl Compactor {
             }
         }
         let low = low_nodes(&self.writer.region.reports().await);
-        if pack.shards().iter().any(|shard| low.contains(&shard.node)) {
+        let reachable = self.writer.region.reachable();
+        let has_all_holders = pack.shards().iter().all(|shard| reachable.contains(&shard.node));
+        if has_all_holders && pack.shards().iter().any(|shard| low.contains(&shard.node)) {
             let chunks = queue.take_all();
             Box::pin(self.writer.write_beside(&pack, &chunks, &queue)).await?;
         }

@@ -62,7 +62,13 @@ async fn run_page(
             if response.survey.demands.len() != ids.len() || response.releases.len() != ids.len() {
                 return Err(RegionError::unexpected());
             }
-            unsettled = unsettled.difference(&response.settled);
+            // An unreachable member may have a manifest that all other nodes are missing.
+            let settled = if region.reaches_all_members() {
+                response.settled
+            } else {
+                response.survey.complete
+            };
+            unsettled = unsettled.difference(&settled);
             incomplete = incomplete.difference(&response.survey.complete);
             lost_owners.extend(response.lost_owners);
             for ((finding, demand), release) in findings
@@ -149,8 +155,12 @@ pub(super) async fn respond(
         .collect();
     // A write holds its pins until its row is committed, so pins are checked before rows.
     let stored = region.chunks.stored();
-    let pinned: Vec<bool> = ids.iter().map(|id| stored.is_pinned(id)).collect();
+    let mut pinned: Vec<bool> = ids.iter().map(|id| stored.is_pinned(id)).collect();
     if is_linearizable {
+        let in_doubt = region.chunks.sweeps.in_doubt(|_, _| false);
+        for (is_pinned, id) in pinned.iter_mut().zip(&ids) {
+            *is_pinned |= in_doubt.contains(id);
+        }
         region.catch_up().await?;
         try_join_all(held.iter().map(|(id, _)| region.catch_up_with(*id))).await?;
     }

@@ -64,6 +64,8 @@ pub(super) struct ReferenceStatus {
     pub(super) is_released: bool,
     /// Whether that reference belonged to an object version rather than to an upload part.
     pub(super) is_deleted: bool,
+    /// The latest release of a manifest that lists the chunk. An undated release is in the future.
+    pub(super) listed_until: WallTime,
     /// Start of the quarantine, if the chunk was not released when it was found to be unreferenced.
     pub(super) held_since: Option<Uptime>,
 }
@@ -123,7 +125,6 @@ impl ReferenceStatus {
         })?;
         status.has_owner = has_owner?;
         while !status.has_owner
-            && !status.is_deleted
             && let Some(manifest) = manifests.pop()
         {
             let marker = store.get(
@@ -131,7 +132,9 @@ impl ReferenceStatus {
                 &reference_key(manifest, Referrer::Unreferenced),
             )?;
             if let Some(marker) = marker {
-                status.add_release(&marker);
+                let undated = (marker.len() <= PART_MARKER.len()).then_some(WallTime::from_micros(u64::MAX));
+                let released_at = status.add_release(&marker).or(undated);
+                status.listed_until = status.listed_until.max(released_at.unwrap_or_default());
             }
         }
         Ok(status)

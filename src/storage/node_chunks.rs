@@ -342,7 +342,7 @@ impl NodeChunks {
                 } else if status.has_owner && status.unused_since.is_some() {
                     changes.push((reference_key(id, Referrer::Unreferenced), None));
                 }
-                let age_ms = now.millis_since(since.unwrap_or(now));
+                let age_ms = now.millis_since(since.unwrap_or(now).max(status.listed_until));
                 releases.push(is_released.then_some(Release {
                     age_ms,
                     is_deleted: status.is_deleted,

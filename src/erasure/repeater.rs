@@ -20,7 +20,7 @@ use crate::model::limits;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::vector::VersionVector;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::partition::{ReadError, read_state};
+use crate::storage::partition::{ReadError, is_synced, read_state};
 use crate::supervision::{Activity, Failure, Next, Throttle, Worker, external};
 use crate::topology::identity::NodeIdentity;
 use crate::wire::erasure::{PENDING_PREFIX, RECEIPT_PREFIX};
@@ -34,10 +34,10 @@ const SCAN_THROTTLE: Throttle = Throttle::new(100).at_most(Duration::from_secs(6
 /// Enables the detection of rollbacks. Must run before the node receives any changes.
 ///
 /// A data directory has no markers for the erasures that precede its creation or that Atoll 1.0
-/// completed. The first start with existing data adds those markers. An empty directory needs no
+/// completed. The first start after the initial resync adds those markers. A new directory needs no
 /// detection until then, because restoring a snapshot involves a restart.
 pub(crate) fn track_rollbacks(store: &dyn Store, identity: &NodeIdentity) -> Result<(), ReadError> {
-    if is_tracking(store)? {
+    if is_tracking(store)? || !is_synced(store, SYSTEM_PARTITION)? {
         return Ok(());
     }
     let mut is_empty = true;
@@ -128,7 +128,18 @@ impl Repeater {
             if pending.len() >= PENDING_MAX {
                 break;
             }
-            let repeat = self.erasures.repeat(scope).await?;
+            // Another restored node of this region may have started the repeat.
+            let shared = pending.iter().find(|erasure| {
+                let job = &erasure.job;
+                job.is_repeat()
+                    && job.scope == scope
+                    && job.origin == records.identity.region
+                    && erasure.barriers().is_none()
+            });
+            let repeat = match shared {
+                Some(erasure) => erasure.id,
+                None => self.erasures.repeat(scope).await?,
+            };
             tracing::warn!(
                 node = %records.identity.node, erasure = %id, %repeat,
                 "repeating an erasure, because this data directory was restored from an earlier snapshot"

@@ -106,7 +106,8 @@ impl Durability {
 
 /// Advice for a corrupt data directory. Restoring a backup would revert the intact replicas too.
 pub(crate) const CORRUPTION_ADVICE: &str = "keep these files and replace the node, which copies the data \
-    from the other nodes or regions (see \"Unreadable disks\" in docs/operations/resync.md)";
+    from the other nodes or regions; only a cluster without another copy needs its backup (see \
+    \"Unreadable disks\" in docs/operations/resync.md)";
 
 /// Error from a store operation.
 ///

@@ -22,11 +22,6 @@ if [ -z "${CARGO_TARGET_DIR:-}" ]; then
 fi
 export CARGO_TARGET_DIR
 
-# Makes rustc's allocator use huge pages, which speeds up the compilation of a crate of this size.
-if [ -d /sys/kernel/mm/transparent_hugepage ]; then
-  export MALLOC_CONF=${MALLOC_CONF:-thp:always,metadata_thp:always}
-fi
-
 # Uses PATH instead of CC and CXX, because Cargo rebuilds C++ code when those variables change.
 use_ccache() {
   if [ -d /usr/lib/ccache ] && [[ ":$PATH:" != *":/usr/lib/ccache:"* ]]; then

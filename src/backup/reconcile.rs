@@ -105,7 +105,8 @@ impl Reconciler<'_> {
             let problem = format!(
                 "the restore would delete or overwrite {example} ({replaced} in total), so no key was \
                  changed: pass --lost to only repair unreadable objects, --at to roll a namespace back \
-                 in place, or --force to replace the live data"
+                 in place, --keep-extra to keep new keys, --into with an unused name, or --force to \
+                 replace the live data"
             );
             if !request.is_dry_run {
                 return Err(BackupError::Rejected(problem));
@@ -305,8 +306,9 @@ impl Reconciler<'_> {
         )
     }
 
+    /// Returns a time that has certainly passed, so that a fast clock does not omit expiring values.
     fn now(&self) -> WallTime {
-        self.restore.backups.log.clock.now()
+        self.restore.backups.log.clock.passed_time()
     }
 
     fn is_erased(&self, row: &RowId) -> bool {
@@ -618,7 +620,7 @@ impl Reconciler<'_> {
                 None if is_deleted || request.keeps_extra || self.keeps_live_rows() => return Ok(()),
                 None => {
                     self.commit_one(key, put(Arc::new(ObjectVersion::delete_marker())))
-                        .await?
+                        .await?;
                 }
                 Some(wanted) if self.stays_current(key, &live, wanted).await? => return Ok(()),
                 Some(_) if request.is_dry_run => {}

@@ -252,7 +252,7 @@ impl<'a> Restore<'a> {
                 is_dry_run: request.is_dry_run,
             };
             let summary = Box::pin(repair.run(bucket.as_ref(), prefix)).await?;
-            return request.conclude(progress, summary.to_owned());
+            return request.conclude(progress, format!("{summary} in {}", job.region));
         }
         let (manifest, cut) = find_restore_point(backups, job, request.point, target, progress).await?;
         let restore = Box::pin(Self::prepare(
@@ -351,11 +351,11 @@ impl<'a> Restore<'a> {
                     .await?,
             ),
             // Corruption after the restore point must not prevent the restore.
-            Err(error) if error.is_corruption() => progress.count("warning", || {
-                Some(format!(
+            Err(error) if error.is_corruption() => {
+                progress.warn(&format!(
                     "later erasures could not be read, so repeat them: {error}"
-                ))
-            }),
+                ));
+            }
             Err(error) => return Err(error),
         }
         let contents = match &request.scope {
@@ -368,6 +368,10 @@ impl<'a> Restore<'a> {
         let image = Image::build(source, at, contents, scratch, progress).await?;
         let settings = image
             .run(|image| Ok(NamespaceCatalog::load(&image.store)?))
+            .await?;
+        let resolved = at.min(source.1.header.timeline.newest().unwrap_or_default());
+        let erased = image
+            .run(move |image| not_reflected(&image.store, erased, resolved))
             .await?;
         let chunks = ChunkReader::load(source.0, source.1).await?;
         Ok(Self {
@@ -402,6 +406,9 @@ impl<'a> Restore<'a> {
             // A misspelled name must not empty the destination.
             let is_known = stored.contains(&self.settings.stored_name(source))
                 || (prefix.is_empty() && self.settings.is_configured(source));
+            if !is_known && self.progress.total("missing") > 0 {
+                return Ok(Vec::new());
+            }
             if !is_known {
                 return Err(BackupError::Rejected(format!(
                     "the backup has nothing under {source}/{prefix} at that time, so nothing was changed: check the name and the time"
@@ -606,22 +613,44 @@ impl<'a> Restore<'a> {
 }
 
 /// Returns the scopes of the erasures that had not completed at `at`.
-fn erasures_after(store: &dyn Store, at: Hlc) -> Result<Vec<Scope>, BackupError> {
+fn erasures_after(store: &dyn Store, at: Hlc) -> Result<Vec<(ErasureId, Scope)>, BackupError> {
     let mut parts: Vec<(ErasureId, Part)> = iam_values::all(store, erasure::PENDING_PREFIX)?;
     parts.extend(iam_values::all(store, erasure::RECEIPT_PREFIX)?);
-    let scopes = parts.into_iter().filter_map(|(_, part)| match part {
+    let scopes = parts.into_iter().filter_map(|(id, part)| match part {
         Part::Job(job) if job.is_repeat() => None,
         Part::Receipt(receipt) if receipt.job.is_repeat() => None,
-        Part::Job(job) => Some(job.scope),
+        Part::Job(job) => Some((id, job.scope)),
         Part::Receipt(receipt)
             if receipt
                 .regions
                 .values()
                 .any(|completed_at| *completed_at > at.wall()) =>
         {
-            Some(receipt.job.scope)
+            Some((id, receipt.job.scope))
         }
         _ => None,
     });
     Ok(scopes.collect())
+}
+
+/// Omits the erasures whose receipt an image had by `resolved`. A fast clock may have dated such a
+/// receipt, but the keys in the image were written after the erasure.
+fn not_reflected(
+    store: &dyn Store,
+    erasures: Vec<(ErasureId, Scope)>,
+    resolved: Hlc,
+) -> Result<Vec<Scope>, BackupError> {
+    let mut scopes = Vec::new();
+    for (id, scope) in erasures {
+        let receipt = iam_values::row(store, &format!("{}{id}", erasure::RECEIPT_PREFIX))?;
+        let is_reflected = receipt.is_some_and(|row| {
+            row.versions()
+                .iter()
+                .any(|stored| stored.version().hlc <= resolved)
+        });
+        if !is_reflected {
+            scopes.push(scope);
+        }
+    }
+    Ok(scopes)
 }

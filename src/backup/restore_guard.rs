@@ -124,8 +124,8 @@ impl Backups {
             };
             match loading.await {
                 Ok(manifest) if config.region.is_some() && self.has_written(&manifest) => {}
-                Ok(Manifest { header, .. }) => {
-                    candidates.push((header.timeline.newest(), header.cluster, config.name))
+                Ok(manifest) => {
+                    candidates.push((manifest.newest_time(), manifest.header.cluster, config.name));
                 }
                 Err(BackupError::NoBackup(_)) if config.region.is_some() => {}
                 Err(error) => problems.push(format!("backup {} cannot be used: {error}", config.name)),

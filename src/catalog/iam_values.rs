@@ -48,6 +48,13 @@ fn write(key: &str, operation: Operation) -> WriteRequest {
 }
 
 pub(crate) fn get<T: DeserializeOwned>(store: &dyn Store, key: &str) -> Result<Option<T>, ReadError> {
+    match row(store, key)? {
+        Some(row) => Ok(decode(&row)?),
+        None => Ok(None),
+    }
+}
+
+pub(crate) fn row(store: &dyn Store, key: &str) -> Result<Option<RegisterRow>, ReadError> {
     let Ok(key) = Key::new(key) else { return Ok(None) };
     let id = RecordId::new(Namespace::iam(), RecordType::Register, key).row();
     let Some(Row::Register(row)) = (StoredRows {
@@ -58,7 +65,7 @@ pub(crate) fn get<T: DeserializeOwned>(store: &dyn Store, key: &str) -> Result<O
     else {
         return Ok(None);
     };
-    Ok(decode(&row)?)
+    Ok(Some(row))
 }
 
 /// Decodes the value in a row. Of several concurrent values, returns the newest.

@@ -27,11 +27,13 @@ use crate::storage::MemoryCold;
 
 const KMS: &[(&str, &str)] = &[("x-amz-server-side-encryption", "aws:kms")];
 
-fn one_node(target: &TempDir, options: &str) -> ClusterBuilder {
-    with_auth_key()
-        .region("us", 1)
-        .partitions(4)
-        .tables(&table(target, options))
+/// Returns a region that supports SSE-KMS, with an encrypted backup.
+fn region(nodes: usize, target: &TempDir, options: &str) -> ClusterBuilder {
+    let key_file = target.path().join("key");
+    fs::write(&key_file, "0".repeat(64)).unwrap();
+    let key_file = format!("key_file = '{}'", key_file.display());
+    let tables = format!("{}\n{key_file}\n[encryption]\n{key_file}", table(target, options));
+    with_auth_key().region("us", nodes).partitions(4).tables(&tables)
 }
 
 async fn wait_for_finalization(node: &ClusterNode) {
@@ -43,11 +45,7 @@ async fn wait_for_finalization(node: &ClusterNode) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_versions_of_every_kind_are_repaired_in_place() {
     let target = tempdir().unwrap();
-    let cluster = with_auth_key()
-        .region("us", 3)
-        .partitions(4)
-        .tables(&table(&target, WRITER));
-    let cluster = cluster.start().await;
+    let cluster = region(3, &target, WRITER).start().await;
     let node = &cluster[0];
     node.s3("PUT /photos", &[("x-amz-bucket-object-lock-enabled", "true")], "")
         .await
@@ -105,7 +103,7 @@ async fn lost_cold_object_is_repaired_although_it_is_cached() {
     let target = tempdir().unwrap();
     let cold = Arc::<MemoryCold>::default();
     let tier = ColdTier::new(Arc::<MemoryCold>::clone(&cold));
-    let cluster = one_node(&target, WRITER)
+    let cluster = region(1, &target, WRITER)
         .tables("[storage]\npack_after_ms = 200\npack_interval_ms = 100")
         .ports(move |_, ports| NodePorts {
             cold: Some(tier.clone()),
@@ -136,12 +134,18 @@ async fn lost_cold_object_is_repaired_although_it_is_cached() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn live_data_is_replaced_only_on_request() {
     let target = tempdir().unwrap();
-    let cluster = one_node(&target, WRITER).start_with_bucket().await;
+    let cluster = region(1, &target, WRITER).start_with_bucket().await;
     let node = &cluster[0];
     put(node, "archived", "a").await;
     node.write("PUT /v1/data/shop/registers/k", "v").await;
     node.write("PUT /v1/data/other/registers/unrelated", "v").await;
     run(node, "create").await;
+    cluster.stop().await;
+
+    // With a read-only backup, the newer object is never archived.
+    let cluster = region(1, &target, READER).start().await;
+    let node = &cluster[0];
+    run(node, "restore?all=true").await;
     put(node, "newer", "b").await;
     for operation in [
         "namespace=photos",
@@ -177,7 +181,7 @@ async fn live_data_is_replaced_only_on_request() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_restore_restores_the_rest_and_lists_the_missing_objects() {
     let target = tempdir().unwrap();
-    let source = one_node(&target, WRITER).start_with_bucket().await;
+    let source = region(1, &target, WRITER).start_with_bucket().await;
     put(&source[0], "damaged", "a").await;
     run(&source[0], "create").await;
     let damaged = large_files(&target).remove(0);
@@ -191,7 +195,7 @@ async fn incomplete_restore_restores_the_rest_and_lists_the_missing_objects() {
     fs::remove_file(damaged).unwrap();
 
     // This cluster has another auth.key, so it cannot use the KMS key.
-    let clone = one_node(&target, READER).start().await;
+    let clone = region(1, &target, READER).start().await;
     let node = &clone[0];
     for (option, status) in [("dry_run=true", 404), ("force=false", 503), ("force=true", 404)] {
         let job = finish(node, &format!("restore?all=true&{option}")).await;
@@ -212,7 +216,7 @@ async fn incomplete_restore_restores_the_rest_and_lists_the_missing_objects() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_snapshot_affects_only_its_partition() {
     let target = tempdir().unwrap();
-    let source = one_node(&target, WRITER).start().await;
+    let source = region(1, &target, WRITER).start().await;
     let keys: Vec<String> = (0..16).map(|number| format!("k{number}")).collect();
     for key in &keys {
         source[0]
@@ -224,7 +228,7 @@ async fn damaged_snapshot_affects_only_its_partition() {
     }
     source.stop().await;
 
-    let builder = one_node(&target, READER);
+    let builder = region(1, &target, READER);
     let opened = Target::open(&builder.config().backups[0].target).await.unwrap();
     let clone = builder.start().await;
     let node = &clone[0];

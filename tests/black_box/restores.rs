@@ -52,7 +52,9 @@ async fn start(regions: usize, backups: &[(&str, &str)]) -> Cluster {
     }
     fs::write(cluster.dir().join("object"), object()).unwrap();
     start_nodes(&cluster).await;
-    wait_for_status(&cluster, "digest", 0).await;
+    if regions > 1 {
+        wait_for_status(&cluster, "digest", 0).await;
+    }
     let key = run(&cluster, cluster.us(), "key create admin --role admin")
         .expect(0)
         .stdout;

@@ -33,8 +33,8 @@ async fn upload(node: &ClusterNode, bucket: &str) {
 }
 
 async fn assert_rejected(node: &ClusterNode, target: &str, advice: &str) {
-    let response = node.request(target, &[], "").await.expect(409).json();
-    assert!(response.to_string().contains(advice), "{response}");
+    let response = node.request(target, &[], "").await;
+    response.problem_containing(409, "conflict", advice);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -49,7 +49,9 @@ async fn last_copy_on_a_node_of_the_previous_release_blocks_its_removal() {
             },
             ..ports
         });
-    let mut cluster = builder.start_with_bucket().await;
+    let mut cluster = builder.prepare();
+    cluster.start_new_nodes(&["us-1", "us-2", "us-3"]).await;
+    cluster.create_bucket().await;
     upload(&cluster[0], "photos").await;
     assert_eq!(survey(&cluster[0]).await["durability"]["failure_tolerance"], 2);
     assert_eq!(verdict(&cluster[0], "destroy", "us-3").await["safe"], true);

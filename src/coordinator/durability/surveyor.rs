@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
@@ -29,6 +29,9 @@ use crate::wire::durability::SurveyResult;
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of chunks above which a status request starts no survey, because it would time out.
 const REFRESH_CHUNKS_MAX: u64 = 50_000;
+/// Maximum wait for the failure detector, which normally takes about a second.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
+const DETECTION_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The result of a survey, and the reasons against the operation that it checked.
 type Surveyed = Result<(Arc<SurveyResult>, Vec<String>), RegionError>;
@@ -198,6 +201,20 @@ impl Surveyor {
         }
     }
 
+    /// Waits until a node either responds or is suspected. The rules for a running node must not
+    /// apply to a node that has just been stopped.
+    async fn wait_for_liveness(&self, node: NodeId) {
+        let mut was_unresponsive = false;
+        while self.inventory.reachable().contains(&node) && self.inventory.storage(node).await.is_none() {
+            was_unresponsive = true;
+            sleep(DETECTION_INTERVAL).await;
+        }
+        if was_unresponsive {
+            // The leader's failure detector can lag behind the local detector.
+            sleep(DETECTION_INTERVAL).await;
+        }
+    }
+
     /// Rejects a drain or a removal that would endanger data.
     pub(crate) async fn guard_change(&self, node: NodeId, change: NodeChange) -> Result<(), RegionError> {
         let staying = self.inventory.staying();
@@ -205,6 +222,7 @@ impl Surveyor {
         if !staying.contains(&node) || staying.len() == 1 {
             return Ok(());
         }
+        let _ = timeout(DETECTION_TIMEOUT, self.wait_for_liveness(node)).await;
         // Report the obstacles that --force cannot override first.
         if change != NodeChange::Drain {
             self.inventory.local_chunks.packs.region.check_removal(node)?;
@@ -260,7 +278,7 @@ impl Surveyor {
             let data = match findings.unavailable_chunks() {
                 0 if partitions == 0 || regions > 1 => continue,
                 0 => format!("{partitions} partitions"),
-                chunks => format!("{chunks} chunks of the objects that `atoll status` names"),
+                _ => "the data of the objects that `atoll status` names".to_owned(),
             };
             return Err(RegionError::Conflict(format!(
                 "no reachable node has {data}, so nothing was changed: start the unreachable nodes, \

@@ -204,7 +204,7 @@ async fn survivor_of_two_regions_accepts_keys_by_default_and_warns() {
         let probe = node.send("", "GET /health/region").await.expect(200);
         String::from_utf8_lossy(&probe.body).contains("may have revoked")
     };
-    tokio::time::advance(Duration::from_secs(40 * 86_400)).await;
+    tokio::time::advance(Duration::from_secs(25 * 3600)).await;
     node.send(&key, "PUT /v1/data/shop/registers/k").await.expect(204);
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert!(is_reported().await);

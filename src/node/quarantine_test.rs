@@ -9,18 +9,19 @@ use tokio::time::sleep;
 use crate::model::chunk::ChunkId;
 use crate::model::pack::{PackId, ShardId};
 use crate::model::storage_class::Tier;
+use crate::node::NodePorts;
 use crate::node::packs_test::{active_packs, packing, put, settle};
 use crate::node::test_cluster::objects::content;
 use crate::node::test_cluster::{ClusterNode, TestCluster, until};
-use crate::ports::cold::ColdStore as _;
+use crate::ports::cold::{ColdStore as _, ColdTier};
 use crate::ports::shards::ShardStore as _;
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
 use crate::storage::{MemoryCold, MemoryShards};
 
 const CLASSES: [&str; 2] = ["STANDARD_IA", "GLACIER_IR"];
 const TIERS: [Tier; 2] = [Tier::Warm, Tier::Cold];
-/// The grace period of [`packing`], which is also its quarantine period.
-const PERIOD: Duration = Duration::from_secs(600);
+/// The length of a day in [`start_node`], which is also the grace period.
+const DAY: Duration = Duration::from_secs(4);
 
 fn body(key: &str) -> Bytes {
     content(key, 100_000)
@@ -34,10 +35,21 @@ async fn fill(nodes: &[ClusterNode]) {
     settle(nodes, &TIERS).await;
 }
 
-async fn start_node(cold: &Arc<MemoryCold>) -> TestCluster {
-    packing(TestCluster::builder().region("us", 1).partitions(1), cold)
-        .start_with_bucket()
-        .await
+async fn start_node(cold: &Arc<MemoryCold>) -> [ClusterNode; 1] {
+    let tier = ColdTier::new(Arc::<MemoryCold>::clone(cold));
+    let tables = "[storage]\npack_after_ms = 400\npack_interval_ms = 200\nread_cache_bytes = 0\n\
+                  [objects]\nlifecycle_day_ms = 4000\ngarbage_grace_ms = 4000";
+    let builder = TestCluster::builder()
+        .region("us", 1)
+        .partitions(1)
+        .tables(tables);
+    let builder = builder.ports(move |_, ports| NodePorts {
+        cold: Some(tier.clone()),
+        ..ports
+    });
+    let node = builder.start_isolated().await;
+    node.s3("PUT /photos", &[], "").await.expect(200);
+    [node]
 }
 
 async fn is_readable(node: &ClusterNode, key: &str) -> bool {
@@ -91,10 +103,10 @@ async fn catalog_is_rebuilt_from_packs_that_were_written_without_descriptions() 
 #[tokio::test(start_paused = true)]
 async fn cold_objects_of_an_unknown_catalog_are_copied_and_never_deleted() {
     let cold = Arc::<MemoryCold>::default();
-    let cluster = start_node(&cold).await;
-    let node = &cluster[0];
+    let nodes = start_node(&cold).await;
+    let node = &nodes[0];
     put(node, "a", "GLACIER_IR", &body("a")).await;
-    settle(cluster.nodes(), &[Tier::Cold]).await;
+    settle(&nodes, &[Tier::Cold]).await;
     let before = cold.objects().clone();
     clear(node, Family::Packs);
     clear(node, Family::Chunks);
@@ -105,11 +117,11 @@ async fn cold_objects_of_an_unknown_catalog_are_copied_and_never_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_data_is_kept_for_the_period_across_restarts() {
+async fn unknown_data_is_kept_for_a_week() {
     let cold = Arc::<MemoryCold>::default();
-    let mut cluster = start_node(&cold).await;
-    fill(cluster.nodes()).await;
-    let shards = Arc::clone(&cluster[0].disk.shards);
+    let nodes = start_node(&cold).await;
+    fill(&nodes).await;
+    let shards = Arc::clone(&nodes[0].disk.shards);
     let shard = ShardId {
         pack: PackId(1),
         index: 0,
@@ -121,17 +133,14 @@ async fn unknown_data_is_kept_for_the_period_across_restarts() {
     cold.put(&path, vec![(ChunkId::in_default_scope(&body("x")), body("x"))])
         .await
         .unwrap();
-    assert_eq!(scan(&cluster[0], "rebuild").await, ["shards", "cold_objects"]);
-    cluster[0]
+    assert_eq!(scan(&nodes[0], "rebuild").await, ["shards", "cold_objects"]);
+    nodes[0]
         .request("POST /v1/cluster/storage/purge", &[], "")
         .await
         .expect(409);
 
-    for is_kept in [true, false] {
-        cluster.stop_node("us-1").await;
-        sleep(2 * PERIOD).await;
-        cluster.start_nodes(&["us-1"]).await;
-        sleep(PERIOD * 11 / 20).await;
+    for (days, is_kept) in [(6, true), (3, false)] {
+        sleep(DAY * days).await;
         assert_eq!(shards.ids().contains(&shard), is_kept);
         assert_eq!(cold.objects().contains_key(&path), is_kept);
     }
@@ -140,15 +149,15 @@ async fn unknown_data_is_kept_for_the_period_across_restarts() {
 #[tokio::test(start_paused = true)]
 async fn pack_outlives_the_grace_period_if_its_rows_vanish_without_a_deletion() {
     let cold = Arc::<MemoryCold>::default();
-    let cluster = start_node(&cold).await;
-    let node = &cluster[0];
+    let nodes = start_node(&cold).await;
+    let node = &nodes[0];
     put(node, "vanished", "STANDARD_IA", &body("vanished")).await;
-    settle(cluster.nodes(), &[Tier::Warm]).await;
+    settle(&nodes, &[Tier::Warm]).await;
     clear(node, Family::References);
     put(node, "deleted", "GLACIER_IR", &body("deleted")).await;
-    settle(cluster.nodes(), &[Tier::Cold]).await;
+    settle(&nodes, &[Tier::Cold]).await;
     node.s3("DELETE /photos/deleted", &[], "").await.expect(204);
-    sleep(PERIOD + Duration::from_secs(5)).await;
+    sleep(3 * DAY).await;
     assert_eq!(scan(node, "rebuild").await, ["packs"]);
     assert!(cold.objects().is_empty());
     assert!(is_readable(node, "vanished").await);
@@ -157,11 +166,11 @@ async fn pack_outlives_the_grace_period_if_its_rows_vanish_without_a_deletion() 
 #[tokio::test(start_paused = true)]
 async fn deleted_pack_on_a_restored_disk_is_used_only_if_its_successor_is_lost() {
     let cold = Arc::<MemoryCold>::default();
-    let cluster = start_node(&cold).await;
-    let node = &cluster[0];
+    let nodes = start_node(&cold).await;
+    let node = &nodes[0];
     put(node, "a", "STANDARD_IA", &body("a")).await;
     put(node, "large", "STANDARD_IA", &content("large", 500_000)).await;
-    settle(cluster.nodes(), &[Tier::Warm]).await;
+    settle(&nodes, &[Tier::Warm]).await;
     let snapshot = MemoryShards::default();
     snapshot.copy_from(&node.disk.shards);
     erase(node, "large").await;
@@ -181,9 +190,9 @@ async fn deleted_pack_on_a_restored_disk_is_used_only_if_its_successor_is_lost()
 
 #[tokio::test(start_paused = true)]
 async fn shard_that_was_rebuilt_after_a_snapshot_replaces_the_listed_shard() {
-    let cluster = start_node(&Arc::default()).await;
-    let node = &cluster[0];
-    fill(cluster.nodes()).await;
+    let nodes = start_node(&Arc::default()).await;
+    let node = &nodes[0];
+    fill(&nodes).await;
     let stripe = active_packs(node)
         .into_iter()
         .find_map(|pack| pack.stripe)
@@ -223,9 +232,9 @@ async fn erase(node: &ClusterNode, prefix: &str) {
 #[tokio::test(start_paused = true)]
 async fn erasure_removes_quarantined_data() {
     let cold = Arc::<MemoryCold>::default();
-    let cluster = start_node(&cold).await;
-    let node = &cluster[0];
-    fill(cluster.nodes()).await;
+    let nodes = start_node(&cold).await;
+    let node = &nodes[0];
+    fill(&nodes).await;
     for class in CLASSES {
         node.s3(&format!("DELETE /photos/{class}"), &[], "")
             .await

@@ -226,6 +226,23 @@ async fn manifest_on_an_adopted_disk_protects_its_chunks() {
 }
 
 #[tokio::test]
+async fn quarantine_continues_after_a_restart_and_excludes_the_downtime() {
+    let fixture = Fixture::new();
+    let since = fixture.chunks.quarantine.now();
+    fixture.clock.advance(GRACE / 2);
+    fixture.chunks.quarantine.save_uptime().await;
+    fixture.clock.advance(10 * GRACE);
+    let restarted = Quarantine::new(
+        fixture.chunks.database.clone(),
+        Arc::<ManualClock>::clone(&fixture.clock),
+        GRACE,
+    );
+    assert!(!restarted.has_expired(since));
+    fixture.clock.advance(GRACE / 2);
+    assert!(restarted.has_expired(since));
+}
+
+#[tokio::test]
 async fn manifest_retains_its_chunks_until_collected() {
     let fixture = Fixture::new();
     let (a, b) = (fixture.put(b"a").await, fixture.put(b"b").await);

@@ -13,10 +13,10 @@ use crate::harness::{Cluster, CommandOutput, atoll, check, free_port, wait_until
 use crate::nodes::wait_until_writable;
 use crate::rollbacks::copy_directory;
 
-const TABLES: &str = "[storage]\npack_after_ms = 1000\npack_interval_ms = 300\n\
+const TABLES: &str = "[storage]\npack_after_ms = 600000\npack_interval_ms = 500\n\
                       [objects]\nlifecycle_day_ms = 4000\ngarbage_grace_ms = 4000\n";
-const OBJECTS: usize = 12;
-const OBJECT_BYTES: usize = 256 * 1024;
+const OBJECTS: usize = 4;
+const OBJECT_BYTES: usize = 384 * 1024;
 
 fn content(number: usize) -> Vec<u8> {
     let mut bytes = vec![0; OBJECT_BYTES];
@@ -88,6 +88,12 @@ async fn start(tables: &str) -> Cluster {
         )
         .expect(0);
     }
+    // Packing starts only now, so that all objects share one pack.
+    stop_nodes(&cluster).await;
+    for node in cluster.nodes() {
+        node.edit_config(|text| text.replace("pack_after_ms = 600000", "pack_after_ms = 200"));
+    }
+    start_nodes(&cluster).await;
     wait_until("the replicas are released", async || {
         let mut pages = Vec::new();
         for node in cluster.nodes() {
@@ -139,7 +145,7 @@ async fn one_command_rebuilds_a_catalog_that_was_destroyed_on_every_node() {
         set.delete_range(Family::Packs, &[0], &[0xff]);
         store.write(&[set], Durability::Synced).unwrap();
         // With the default interval, the command runs before any background scan.
-        node.edit_config(|text| text.replace("pack_interval_ms = 300\n", ""));
+        node.edit_config(|text| text.replace("pack_interval_ms = 500\n", ""));
     }
     start_nodes(&cluster).await;
     run(&cluster, &["verify"]).expect(1);
@@ -200,8 +206,8 @@ async fn encrypted_disks_are_adopted_after_two_nodes_lose_their_data_directories
         check(output.code == Some(0), output.stderr)
     })
     .await;
-    for node in lost {
-        run(&cluster, &["node", "add", &node.node()]).expect(0);
-    }
+    // The redundancy is complete only after the second node has returned.
+    run(&cluster, &["node", "add", "us-east-2", "--no-wait"]).expect(0);
+    run(&cluster, &["node", "add", "us-east-3"]).expect(0);
     (0..OBJECTS).for_each(|number| read(&cluster, number).unwrap());
 }

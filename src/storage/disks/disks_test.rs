@@ -149,7 +149,9 @@ async fn segments_with_the_same_number_on_two_disks_are_both_adopted() {
         .unwrap()
     };
     let first = open(&["a"]).put(Bytes::from("first").into()).await.unwrap();
+    fs::rename(data.path().join("a"), data.path().join("unmounted")).unwrap();
     let second = open(&["b"]).put(Bytes::from("second").into()).await.unwrap();
+    fs::rename(data.path().join("unmounted"), data.path().join("a")).unwrap();
     let chunks = open(&["a", "b"]);
     assert_eq!(chunks.get(first).await.unwrap().unwrap(), "first");
     assert_eq!(chunks.get(second).await.unwrap().unwrap(), "second");

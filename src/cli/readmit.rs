@@ -85,7 +85,7 @@ pub(crate) async fn run(args: ReadmitArgs, context: &mut Context) -> Result<Outc
         let endpoints = context.connection.nodes().into_iter().chain(suggested);
         let member = find_member(endpoints.collect(), region, context).await?;
         member.readmit_region(region, &args.nodes).await?;
-        let next = "stop all its nodes, empty their data directories and start them again";
+        let next = "stop all its nodes, move their data directories aside and start them again";
         ("joining", format!("region {region} was readmitted: {next}"))
     };
     context.show(

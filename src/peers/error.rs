@@ -49,7 +49,7 @@ pub(crate) enum ConnectionError {
     Paused(RegionId),
     /// An operator has declared the peer lost.
     #[error(
-        "{0} was declared lost by `atoll node recover`: stop it, and empty its data directory before adding it again"
+        "{0} was declared lost by `atoll node recover`: stop it, and move its data directory aside before adding it again"
     )]
     Fenced(NodeId),
     /// An operator has declared this node lost.

@@ -246,7 +246,7 @@ impl GroupTable {
         self.is_expelled.load(Ordering::Acquire).then(|| {
             format!(
                 "{} was removed from its region: use another node. Stop the removed node, and \
-                 empty its data directory before adding it again",
+                 move its data directory aside before adding it again",
                 self.local_node
             )
         })

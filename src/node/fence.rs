@@ -7,8 +7,8 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use crate::ports::store::{
-    Committer, Completion, DiskSpace, Durability, Family, Store, StoreError, StoreView, Visit, WriteSet,
-    commit,
+    Committer, Completion, DiskSpace, Durability, Family, ReserveShare, Store, StoreError, StoreView, Visit,
+    WriteSet, commit,
 };
 use crate::wire::keys::row::KeyRange;
 
@@ -88,6 +88,10 @@ impl Store for FencedStore {
             return Err(StoreError::Closed);
         }
         self.inner.write(sets, durability)
+    }
+
+    fn has_reserve(&self, share: ReserveShare) -> bool {
+        self.inner.has_reserve(share)
     }
 
     fn disk_space(&self) -> Option<DiskSpace> {

@@ -3,6 +3,8 @@
 //! The decision precedes consensus, because a replica cannot skip a committed entry. If new data
 //! filled the Raft log, the deletes behind it could never be applied.
 
+use std::sync::Arc;
+
 use crate::model::change::{Change, Commit, Delta};
 use crate::model::ids::PartitionId;
 use crate::model::object::ObjectValue;
@@ -11,7 +13,7 @@ use crate::model::request::{Operation, Transaction};
 use crate::model::rows::bounded::BoundedOperation;
 use crate::partition::entry::InFlight;
 use crate::partition::services::EngineServices;
-use crate::ports::store::{ReserveShare, StoreError};
+use crate::ports::store::{ReserveShare, Store, StoreError};
 use crate::wire::access_key;
 
 /// The disk space that is available for a partition's next entry.
@@ -19,8 +21,7 @@ pub(super) enum Space {
     Available,
     /// This node's disk has reached its reserve.
     Full {
-        free_bytes: u64,
-        reserve_bytes: u64,
+        store: Arc<dyn Store>,
         reason: String,
     },
     /// Every quorum includes another node whose disk has reached its reserve.
@@ -30,15 +31,8 @@ pub(super) enum Space {
 impl Space {
     pub(super) fn measure(services: &EngineServices, partition: PartitionId) -> Self {
         match services.database.store.check_writable(0) {
-            Err(
-                error @ StoreError::DiskFull {
-                    free_bytes,
-                    reserve_bytes,
-                    ..
-                },
-            ) => Self::Full {
-                free_bytes,
-                reserve_bytes,
+            Err(error @ StoreError::DiskFull { .. }) => Self::Full {
+                store: Arc::clone(&services.database.store),
                 reason: error.to_string(),
             },
             _ if services.groups.needs_full_node(partition) => Self::QuorumFull,
@@ -50,11 +44,7 @@ impl Space {
     pub(super) fn rejection(&self, share: impl FnOnce() -> ReserveShare) -> Option<&str> {
         match self {
             Self::Available => None,
-            Self::Full {
-                free_bytes,
-                reserve_bytes,
-                reason,
-            } => (*free_bytes < share().floor(*reserve_bytes)).then_some(reason.as_str()),
+            Self::Full { store, reason } => (!store.has_reserve(share())).then_some(reason.as_str()),
             Self::QuorumFull => (share() < ReserveShare::Deletion).then_some(
                 "disk full on too many nodes of this region: delete data or free space on the nodes \
                  that `atoll status` lists, and writes will resume automatically",

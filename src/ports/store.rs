@@ -326,6 +326,11 @@ pub trait Store: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns whether a small write may still use `share` of the disk reserve.
+    fn has_reserve(&self, _share: ReserveShare) -> bool {
+        true
+    }
+
     /// Measures the store's volume. Returns `None` if there is no volume or it cannot be measured.
     fn disk_space(&self) -> Option<DiskSpace> {
         None

@@ -37,6 +37,8 @@ pub(super) struct DiskReserve {
     reading: Mutex<Option<Reading>>,
     /// Size of the largest rejected write. Reset once a write of that size fits.
     rejected_bytes: AtomicU64,
+    /// Bytes written since the whole reserve was last free.
+    charged_bytes: AtomicU64,
 }
 
 impl DiskReserve {
@@ -45,6 +47,7 @@ impl DiskReserve {
             dir,
             reserve_bytes: AtomicU64::new(reserve_bytes),
             reading: Mutex::new(None),
+            charged_bytes: AtomicU64::new(0),
             rejected_bytes: AtomicU64::new(0),
         }
     }
@@ -78,11 +81,26 @@ impl DiskReserve {
     pub(super) fn admit(&self, sets: &[WriteSet]) -> Result<(), StoreError> {
         let bytes: u64 = sets.iter().map(|set| set.size_bytes() as u64).sum();
         let share = sets.iter().map(WriteSet::reserve_share).min();
-        let reserve_bytes = share.unwrap_or(ReserveShare::None).floor(self.reserve_bytes());
-        // `<`: a write that leaves exactly the reserve is allowed.
-        let is_below_reserve =
-            |reading: &Reading| reading.estimate_bytes().saturating_sub(bytes) < reserve_bytes;
+        self.admit_bytes(bytes, share.unwrap_or(ReserveShare::None))
+    }
 
+    /// Returns whether a write of `bytes` is within its share of the reserve.
+    ///
+    /// A running compaction or another process can take most of the reserve. The writes that free
+    /// space are therefore charged only for this store's writes, as long as an eighth of the
+    /// reserve is free.
+    fn fits(&self, free_bytes: u64, bytes: u64, share: ReserveShare) -> bool {
+        let reserve_bytes = self.reserve_bytes();
+        let mut remaining = free_bytes.saturating_sub(bytes);
+        if share >= ReserveShare::Deletion && remaining >= reserve_bytes / 8 {
+            let charged = self.charged_bytes.load(Ordering::Relaxed) + bytes;
+            remaining = remaining.max(reserve_bytes.saturating_sub(charged));
+        }
+        remaining >= share.floor(reserve_bytes)
+    }
+
+    pub(super) fn admit_bytes(&self, bytes: u64, share: ReserveShare) -> Result<(), StoreError> {
+        let is_below_reserve = |reading: &Reading| !self.fits(reading.estimate_bytes(), bytes, share);
         let mut slot = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
         let mut reading = match *slot {
             Some(reading) if is_fresh(&reading) => reading,
@@ -95,6 +113,10 @@ impl DiskReserve {
         let rejected = is_below_reserve(&reading);
         if !rejected {
             reading.written_bytes += bytes;
+            self.charged_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        if reading.estimate_bytes() >= self.reserve_bytes() {
+            self.charged_bytes.store(0, Ordering::Relaxed);
         }
         *slot = Some(reading);
         if rejected {
@@ -221,6 +243,22 @@ mod tests {
     }
 
     #[test]
+    fn deletes_are_charged_only_for_writes() {
+        let reserve = DiskReserve::new(PathBuf::new(), 800);
+        for (free, charged, share, fits) in [
+            (200, 0, ReserveShare::Remote, false),
+            (200, 0, ReserveShare::Deletion, true),
+            (99, 0, ReserveShare::Deletion, false),
+            (200, 301, ReserveShare::Deletion, false),
+            (200, 301, ReserveShare::Essential, true),
+            (700, 900, ReserveShare::Deletion, true),
+        ] {
+            reserve.charged_bytes.store(charged, Ordering::Relaxed);
+            assert_eq!(reserve.fits(free, 0, share), fits, "{free} {charged} {share:?}");
+        }
+    }
+
+    #[test]
     fn a_trim_may_use_most_of_the_reserve() {
         let dir = tempfile::tempdir().unwrap();
         let reserve = DiskReserve::new(dir.path().to_owned(), 0);
@@ -243,7 +281,7 @@ mod tests {
         reserve.set_reserve_bytes(free_bytes + free_bytes / 8);
         reserve.admit(std::slice::from_ref(&urgent)).unwrap();
         assert!(reserve.admit(&[set_with_size(1)]).is_err());
-        reserve.set_reserve_bytes(free_bytes * 3);
+        reserve.set_reserve_bytes(free_bytes * 16);
         assert!(reserve.admit(&[urgent]).is_err());
     }
 }

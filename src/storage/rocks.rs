@@ -298,7 +298,11 @@ impl RocksStore {
         }
         // Deletes fill the write-ahead log, which must not exhaust their share of the reserve.
         let has_large_log = || rocks_open::reopening_bytes(&self.dir) >= self.reserve.reserve_bytes() / 8;
-        let compacted = if self.is_full() && (self.deletions.has_freed_rows() || has_large_log()) {
+        let can_free_rows = || {
+            self.engine()
+                .is_ok_and(|db| self.deletions.can_free_rows(&db, free_bytes))
+        };
+        let compacted = if self.is_full() && (can_free_rows() || has_large_log()) {
             self.clear_out_of_space_state()?;
             self.deletions.compact_full_disk(&*self.engine()?, free_bytes)
         } else {
@@ -402,6 +406,10 @@ impl Store for RocksStore {
             self.has_trimmed.store(true, Ordering::Release);
         }
         Ok(())
+    }
+
+    fn has_reserve(&self, share: ReserveShare) -> bool {
+        self.reserve.admit_bytes(0, share).is_ok()
     }
 
     fn disk_space(&self) -> Option<DiskSpace> {

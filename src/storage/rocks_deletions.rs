@@ -107,7 +107,7 @@ impl Deletions {
             let is_truncated_log =
                 LOG_FAMILIES.contains(&family) && self.is_truncated[family as usize].load(Ordering::Relaxed);
             let is_due = has_many_keys || has_many_bytes || (has_ended && is_truncated_log);
-            if is_due {
+            if is_due && self.has_room(db, family, free_bytes) {
                 due.push(family);
             }
         }
@@ -132,7 +132,7 @@ impl Deletions {
         for family in Family::ALL {
             db.flush_cf(handle(db, family))?;
         }
-        if self.has_freed_rows() {
+        if self.can_free_rows(db, free_bytes) {
             let freed = &self.bytes[Family::Rows as usize];
             freed.unflushed.store(0, Ordering::Relaxed);
             freed.flushed.store(0, Ordering::Relaxed);
@@ -144,10 +144,30 @@ impl Deletions {
         Ok(())
     }
 
-    /// Returns whether enough rows were deleted to justify a compaction on a full disk.
-    pub(super) fn has_freed_rows(&self) -> bool {
-        let freed = &self.bytes[Family::Rows as usize];
-        freed.unflushed() + freed.flushed.load(Ordering::Relaxed) >= FULL_DISK_FREED_BYTES_MIN
+    /// Returns whether enough rows were deleted for a compaction on a full disk.
+    pub(super) fn can_free_rows(&self, db: &DB, free_bytes: u64) -> bool {
+        self.freed_bytes(Family::Rows) >= FULL_DISK_FREED_BYTES_MIN
+            && self.has_room(db, Family::Rows, free_bytes)
+    }
+
+    fn freed_bytes(&self, family: Family) -> u64 {
+        let freed = &self.bytes[family as usize];
+        freed.unflushed() + freed.flushed.load(Ordering::Relaxed)
+    }
+
+    /// Estimates whether there is room to merge level 0 into the next level, which is the only step
+    /// of a compaction that cannot be divided.
+    fn has_room(&self, db: &DB, family: Family, free_bytes: u64) -> bool {
+        let mut files = db.live_files().unwrap_or_default();
+        files.retain(|file| file.column_family_name == family.name());
+        let next_level = files
+            .iter()
+            .map(|file| file.level)
+            .filter(|level| *level > 0)
+            .min();
+        let inputs = files.iter().filter(|file| file.level <= next_level.unwrap_or(0));
+        let input_bytes: u64 = inputs.map(|file| file.size as u64).sum();
+        input_bytes.saturating_sub(self.freed_bytes(family)) <= free_bytes / 4 * 3
     }
 }
 

@@ -149,8 +149,7 @@ pub(super) fn is_unsupported(error: &ClientError) -> bool {
 }
 
 /// Waits until the region has rebuilt all copies that it can, and prints the resulting redundancy.
-pub(super) async fn wait_until_rebuilt(context: &Context) -> Result<DurabilityReport, CliError> {
-    let client = survey_client(context)?;
+pub(super) async fn wait_until_rebuilt(client: &Client) -> Result<DurabilityReport, CliError> {
     let mut progress = Progress::new();
     let mut fewest_remote = u64::MAX;
     let mut fetched_at = Instant::now();

@@ -74,7 +74,10 @@ pub(crate) struct ChangeArgs {
 
 /// Runs `node`.
 pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<Outcome, CliError> {
-    let client = context.connection.client()?;
+    let mut client = match command {
+        NodeCommand::List => context.connection.client()?,
+        _ => durability::survey_client(context)?,
+    };
     let mut outcome = Outcome::Success;
     match command {
         NodeCommand::List => {
@@ -89,7 +92,7 @@ pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<O
         NodeCommand::Recover(args) => return recover::run(args, context).await,
         NodeCommand::Add(change) => {
             let is_added = |node: &RegionNode| node.state == "active";
-            let data = apply(context, &change, "add", &[], |node| node.is_some_and(is_added)).await?;
+            let data = apply(&client, &change, "add", &[], |node| node.is_some_and(is_added)).await?;
             let is_at_risk = |data: &DataDurability| {
                 matches!(data.kind, Subject::Chunks | Subject::Shards)
                     && data.state >= DurabilityState::AtRisk
@@ -102,7 +105,7 @@ pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<O
         NodeCommand::Drain { change, force } => {
             let is_drained = |node: &RegionNode| node.state == "drained" && node.leads == 0;
             let flags = force.then_some("force");
-            apply(context, &change, "drain", flags.as_slice(), |node| {
+            apply(&client, &change, "drain", flags.as_slice(), |node| {
                 node.is_some_and(is_drained)
             })
             .await?;
@@ -112,13 +115,14 @@ pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<O
             fewer_replicas,
             force,
         } => {
+            client = avoiding(client, change.node).await?;
             let is_removed = |node: &RegionNode| node.state == "not_added" && node.copies == 0;
             let flags = [
                 fewer_replicas.then_some("fewer_replicas"),
                 force.then_some("force"),
             ];
             let flags: Vec<&str> = flags.into_iter().flatten().collect();
-            apply(context, &change, "remove", &flags, |node| {
+            apply(&client, &change, "remove", &flags, |node| {
                 node.is_none_or(is_removed)
             })
             .await?;
@@ -129,23 +133,37 @@ pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<O
     Ok(outcome)
 }
 
+/// Relays requests to another member if the endpoint is `node`. A removed node no longer receives
+/// membership changes, so it cannot report the progress of its removal.
+async fn avoiding(client: Client, node: NodeId) -> Result<Client, CliError> {
+    if client.status(None).await?.1.node != node.as_str() {
+        return Ok(client);
+    }
+    let (_, nodes) = client.nodes().await?;
+    let is_other =
+        |other: &&RegionNode| other.node != node.as_str() && other.reached && other.state == "active";
+    let Some(other) = nodes.nodes.iter().find(is_other) else {
+        return Ok(client);
+    };
+    Ok(client.via(&format!("{}/{}", nodes.region, other.node)))
+}
+
 /// Commits a membership change, and waits for the partitions and then for the object data. Returns
 /// the resulting redundancy, or nothing with `--no-wait`.
 async fn apply(
-    context: &Context,
+    client: &Client,
     change: &ChangeArgs,
     action: &str,
     flags: &[&'static str],
     is_done: impl Fn(Option<&RegionNode>) -> bool,
 ) -> Result<Vec<DataDurability>, CliError> {
-    let client = durability::survey_client(context)?;
     durability::with_spinner(client.change_node(change.node, action, flags)).await?;
     if change.no_wait {
         note("the data moves in the background: run `atoll node check` before you stop any node");
         return Ok(Vec::new());
     }
-    wait(&context.connection.client()?, change, is_done).await?;
-    Ok(durability::wait_until_rebuilt(context).await?.data)
+    wait(client, change, is_done).await?;
+    Ok(durability::wait_until_rebuilt(client).await?.data)
 }
 
 /// Waits until a membership change has completed for the node and for all partitions. Prints

@@ -68,7 +68,7 @@ pub(crate) async fn run(args: RecoverArgs, context: &mut Context) -> Result<Outc
     let (raw, executed) = client.recover_nodes(&args.lost, flags).await?;
     if !args.no_wait {
         wait(&client, &executed).await?;
-        durability::wait_until_rebuilt(context).await?;
+        durability::wait_until_rebuilt(&client).await?;
     }
     let placed: usize = executed.placements.values().map(|plan| plan.groups.len()).sum();
     let summary = format!(

@@ -160,6 +160,16 @@ async fn stripes_without_redundancy_are_reported_and_block_maintenance() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn node_can_be_removed_through_its_endpoint() {
+    let cluster = start(3, "auto", "", "").await;
+    let nodes = cluster.nodes();
+    run(&nodes[0], "node remove us-east-1 --fewer-replicas").expect(0);
+    run(&nodes[1], "node check destroy us-east-1").expect(0);
+    nodes[0].kill();
+    assert_readable(&nodes[1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn status_fails_and_names_the_lost_objects() {
     let cluster = start(1, "auto", "", "disks = [{ path = \"a\" }, { path = \"b\" }]\n").await;
     let node = &cluster.nodes()[0];

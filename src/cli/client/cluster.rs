@@ -216,10 +216,10 @@ impl Client {
             .await
     }
 
-    /// Returns a client whose requests the endpoint relays to `region`, unless it belongs to it.
-    pub(crate) fn in_region(&self, region: &str) -> Self {
+    /// Returns a client whose requests the endpoint relays to `target`: `REGION` or `REGION/NODE`.
+    pub(crate) fn via(&self, target: &str) -> Self {
         let mut client = self.clone();
-        if let Ok(value) = region.parse() {
+        if let Ok(value) = target.parse() {
             client.headers.insert(ATOLL_TARGET, value);
         }
         client

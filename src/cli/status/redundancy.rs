@@ -32,7 +32,7 @@ impl Redundancy {
                 } else {
                     0
                 };
-                clients.insert(index, node.client.in_region(&status.region));
+                clients.insert(index, node.client.via(&status.region));
             }
         }
         let queries = candidates.into_iter().map(|(region, clients)| async move {

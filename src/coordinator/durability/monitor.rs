@@ -96,7 +96,9 @@ impl DurabilityMonitor {
         };
         let findings = &survey.result.findings;
         let is_idle = |tally: &Tally| tally.state() == DurabilityState::Complete && tally.rebuilding == 0;
-        let is_complete = !findings.has_lost_quorum && findings.tallies.values().all(is_idle);
+        let is_complete = survey.result.nodes.is_subset(&self.surveyor.inventory.staying())
+            && !findings.has_lost_quorum
+            && findings.tallies.values().all(is_idle);
         let due = if is_complete {
             self.idle_due
         } else {

@@ -75,7 +75,9 @@ impl Surveyor {
     /// Stores a survey for health reports, and starts any repair of stripes without delay.
     pub(super) fn publish(&self, survey: DatedSurvey) {
         let shards = survey.result.findings.tallies.get(&Subject::Shards);
-        let needs_repair = shards.is_some_and(|tally| tally.rebuilding > 0);
+        // A leaving node also waits for the packs that have been replaced to be retired.
+        let is_node_leaving = !survey.result.nodes.is_subset(&self.inventory.staying());
+        let needs_repair = shards.is_some_and(|tally| tally.rebuilding > 0 || is_node_leaving);
         if self.inventory.health_checker.durability.publish(survey) && needs_repair {
             self.inventory
                 .local_chunks

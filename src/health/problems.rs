@@ -152,6 +152,7 @@ mod tests {
             include_str!("../model/health/machine.rs"),
             include_str!("../model/region_list.rs"),
             include_str!("../model/region_list/departure.rs"),
+            include_str!("../ports/store.rs"),
             include_str!("../topology/peer_regions.rs"),
         );
         for (phrase, _) in REMEDIES {

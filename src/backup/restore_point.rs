@@ -65,7 +65,7 @@ pub(super) async fn find_restore_point(
     if let RestorePoint::At(wanted) = point
         && let Some(next) = manifest.state.checkpoints.iter().find(|next| next.time > wanted)
         && next.latest > at
-        && (time < wanted || next.time < wanted.plus(config.interval))
+        && (time < wanted || next.time < wanted.plus(config.interval) || skips(&manifest, wanted, next.time))
     {
         let warning = format!(
             "a clock had been fast, so the writes just before the requested time may be missing: \
@@ -87,6 +87,12 @@ pub(super) async fn find_restore_point(
         description,
     };
     Ok((manifest, cut))
+}
+
+/// Returns whether the creation times of the batches jump from before `start` to `end` or later.
+fn skips(manifest: &Manifest, start: WallTime, end: WallTime) -> bool {
+    let mut times = manifest.batches.iter().map(|batch| batch.id.created_at);
+    times.find(|time| *time > start) >= Some(end)
 }
 
 /// Returns the cut for a restore point, and the time that the cut represents.

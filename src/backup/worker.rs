@@ -258,12 +258,7 @@ impl ArchiveWorker {
             return Ok(format!("removed {}{}", HumanBytes(removed), self.remarks()));
         }
         progress.start("archiving the log", 0);
-        let clock = Arc::clone(&self.backups.log.clock);
-        let drift = self.backups.log.max_clock_drift;
-        let requested_at = job
-            .requested_at
-            .min(clock.now().plus(drift))
-            .max(clock.earlier_time());
+        let requested_at = job.requested_at.max(self.backups.log.clock.earlier_time());
         let mut added = 0;
         if job.kind == (JobKind::Create { snapshot: true }) {
             self.verify(progress).await?;
@@ -273,9 +268,7 @@ impl ArchiveWorker {
         }
         // The restore point must follow the new snapshots, or a prune would keep the old ones.
         let latest = self.backups.log.frontier().await?.latest;
-        let needed = latest
-            .min(Hlc::from_wall(clock.now().plus(drift)))
-            .max(Hlc::from_wall(requested_at));
+        let needed = latest.max(Hlc::from_wall(requested_at));
         added += self.archive_through(needed, progress).await?;
         self.set_failures(0);
         let through = format_wall_time(
@@ -307,11 +300,14 @@ impl ArchiveWorker {
 
     /// Archives until `needed` is a restore point with all its object data. Waits for the writes of
     /// all regions, unless a region is disconnected or [`RESOLVE_TIMEOUT`] passes.
-    async fn archive_through(&mut self, needed: Hlc, progress: &Progress) -> Result<u64, BackupError> {
+    async fn archive_through(&mut self, mut needed: Hlc, progress: &Progress) -> Result<u64, BackupError> {
         let mut added = self.step(Step::Archive(Snapshots::Required), progress).await?;
         let deadline = Instant::now() + RESOLVE_TIMEOUT;
         let peers = &Arc::clone(&self.backups.log.peers);
         while let Some(manifest) = self.manifest() {
+            // A clock that was fast when the job started may have been corrected since.
+            let log = &self.backups.log;
+            needed = needed.min(Hlc::from_wall(log.clock.now().plus(log.max_clock_drift)));
             let is_late = Instant::now() >= deadline;
             let regions = peers.list().entries().iter().map(|entry| entry.id);
             let connected = regions.filter(|id| !peers.connections(id).is_empty()).count();

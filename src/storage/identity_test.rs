@@ -68,7 +68,7 @@ fn mismatched_identity_or_format_is_rejected_with_reason() {
         ("us-east\"", "eu-west\"", "belongs to region eu-west"),
         ("us-east-1", "us-east-2", "belongs to node us-east-2"),
         (":64", ":128", "has 128 partitions"),
-        (":10,", ":5,", "start with empty data directories"),
+        (":10,", ":5,", "export the data to a new cluster"),
         // A newer format is reported as such even if it has unknown fields.
         (":10,", ":99,\"later\":{},", "cannot be reverted"),
         ("atoll", "UPPER", "replace the node"),

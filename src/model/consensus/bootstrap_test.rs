@@ -161,7 +161,7 @@ fn replaced_disk_is_rejected_with_instructions() {
     };
     for state in [BootstrapState::Complete(record([5; 3])), in_use] {
         let error = start(3, 6, state).unwrap_err().to_string();
-        let expected = "`atoll node remove n3` on one of them, empty this data directory";
+        let expected = "`atoll node remove n3` on one of them, move this data directory aside";
         assert!(
             error.contains("n3@6 joined its region as n3@5") && error.contains(expected),
             "{error}"

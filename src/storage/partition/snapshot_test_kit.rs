@@ -343,6 +343,10 @@ pub(super) fn dump_store(store: &dyn Store) -> Keys {
         };
         store.scan(family, b"", &[u8::MAX; 64], &mut visit).unwrap();
     }
+    // Release markers record the changes that a node has applied, and are not derived from rows.
+    let is_marker =
+        |key: &[u8]| ReferenceKey::decode(key).is_ok_and(|key| key.referrer == Referrer::Unreferenced);
+    all.retain(|(family, key), _| *family != Family::References || !is_marker(key));
     all
 }
 

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 
@@ -106,13 +107,15 @@ fn delete_shards(data: &Path) {
     fs::remove_dir_all(data.join("shards")).unwrap();
 }
 
-/// Destroys and replaces each node, and checks the objects afterward.
-async fn replace_all_nodes(cluster: &Cluster) {
+/// Destroys and replaces each node, and checks the objects afterward. `downtime` determines whether
+/// the region detects each failure before the operator reacts.
+async fn replace_all_nodes(cluster: &Cluster, downtime: Duration) {
     let nodes = cluster.nodes();
     for (index, node) in nodes.iter().enumerate() {
         let other = &nodes[(index + 1) % nodes.len()];
         node.kill();
-        run(other, &format!("node remove {} --fewer-replicas", node.node())).expect(0);
+        tokio::time::sleep(downtime).await;
+        run(other, &format!("node remove {}", node.node())).expect(0);
         fs::remove_dir_all(node.data()).unwrap();
         node.spawn(&[]);
         node.wait_for_log("atoll node add").await;
@@ -124,13 +127,13 @@ async fn replace_all_nodes(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "replaces three nodes"]
 async fn stripes_survive_the_replacement_of_all_nodes_in_turn() {
-    replace_all_nodes(&start_striped().await).await;
+    replace_all_nodes(&start_striped().await, Duration::from_secs(4)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "replaces three nodes"]
 async fn replicas_survive_the_replacement_of_all_nodes_in_turn() {
-    replace_all_nodes(&start(3, "auto", "", "").await).await;
+    replace_all_nodes(&start(3, "auto", "", "").await, Duration::ZERO).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

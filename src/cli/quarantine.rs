@@ -68,12 +68,12 @@ async fn wait_for_scan(client: &Client) -> Result<Quarantine, CliError> {
 
 /// Prints the result of a scan, and returns whether the scan was complete.
 fn show(quarantine: &Quarantine, context: &mut Context) -> Result<bool, CliError> {
-    let adopted = text::plural(quarantine.adopted, "pack");
+    let adopted = text::count(quarantine.adopted);
     let held = summary(quarantine);
     context.show(
         quarantine,
         &format!(
-            "Adopted     {adopted} since the nodes started\nQuarantine  {}",
+            "Adoptions   {adopted} since the nodes started\nQuarantine  {}",
             text::escape(&held)
         ),
     )?;

@@ -16,7 +16,7 @@ use crate::model::quarantine::{QuarantineAction, QuarantineReport};
 pub(crate) struct Quarantine {
     /// One entry for each kind of data that is in quarantine.
     pub(crate) held: Vec<QuarantinedData>,
-    /// Number of packs and shards that the nodes have adopted since they started.
+    /// Number of adoptions since the nodes started. Several nodes can count the same pack.
     pub(crate) adopted: u64,
     /// Whether a requested scan is still running.
     pub(crate) is_scanning: bool,

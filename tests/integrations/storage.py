@@ -330,6 +330,7 @@ def tiers(sandbox):
 
     def prepare(cluster):
         cold.configure(cluster)
+        cluster.region_options += 'erasure_coding = "2+1"\n'
         cluster.objects = OBJECTS.format(20_000)
         for node in cluster.nodes:
             node.options = 'disks = [{ path = "disk-fast" }, { path = "disk-large", class = "warm" }]\n'

@@ -34,7 +34,6 @@ use crate::model::rows::ObjectSummary;
 use crate::objects::{Destination, StoreFailure, UploadKind};
 use crate::partition::events;
 use crate::partition::reading::Reader;
-use crate::ports::clock::Clock as _;
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
 use crate::storage::partition::scan;
 use crate::wire::keys::row::RowKey;

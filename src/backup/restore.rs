@@ -277,10 +277,10 @@ impl<'a> Restore<'a> {
             return Ok("restored the cluster".to_owned());
         }
         let is_own = backups.config(job.backup)?.region.is_some() && backups.has_written(&manifest);
-        if request.is_whole_cluster() && is_own && restore.image.namespaces.lock().is_empty() {
+        if request.is_whole_cluster() && !request.is_forced && restore.is_unexpectedly_empty(is_own) {
             return Err(BackupError::Rejected(format!(
-                "backup {} was written by this cluster and has no data, so nothing was changed: use the \
-                 backup of the lost cluster",
+                "backup {} has no data at that time, so nothing was changed: use the backup of the lost \
+                 cluster, or pass --force if it was empty",
                 job.backup
             )));
         }
@@ -291,6 +291,15 @@ impl<'a> Restore<'a> {
             false => format!("restored the state at {point}"),
         };
         request.conclude(progress, summary)
+    }
+
+    /// Returns whether the backup appears to be that of a new cluster instead of the lost cluster.
+    /// A placement can be empty, and the global engine can have only bindings.
+    fn is_unexpectedly_empty(&self, is_own: bool) -> bool {
+        let has_settings = !self.settings.bindings.all().is_empty()
+            || self.settings.configured().iter().any(|name| !name.is_system());
+        let may_be_empty = !is_own && (has_settings || self.backups.scope.placement.is_some());
+        !may_be_empty && self.progress.total("missing") == 0 && self.image.namespaces.lock().is_empty()
     }
 
     async fn check_and_apply(&self, job: &Job) -> Result<(), BackupError> {

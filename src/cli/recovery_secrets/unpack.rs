@@ -46,6 +46,7 @@ pub(super) async fn run(args: &UnpackArgs) -> Result<Summary, CliError> {
     }
     let mut summary = Summary::default();
     let mut table = original_config(&secrets, &dir, &mut summary)?;
+    report_other_backups(&secrets, &mut summary)?;
     let mut backups = read_only_backups(&table);
     let mut sinks = None;
     if let Some(path) = &args.config {
@@ -114,6 +115,35 @@ fn original_config(secrets: &RecoverySecrets, dir: &Path, summary: &mut Summary)
         }
     }
     Ok(table)
+}
+
+/// Warns about backups that the new cluster does not read, but that may have the wanted data.
+fn report_other_backups(secrets: &RecoverySecrets, summary: &mut Summary) -> Result<(), CliError> {
+    for backup in ClusterConfig::parse("the saved regions.toml", &secrets.config)?.backups {
+        let location = &backup.target.location;
+        if backup.region.is_none() {
+            summary.messages.push(format!(
+                "warning: the read-only backup at {location} is left out: to restore it, use the \
+                 recovery secrets of the cluster that wrote it"
+            ));
+        } else if let BackupLocation::Directory(path) = location {
+            let prefix = format!("{}-", location.to_string().trim_end_matches('/'));
+            let parent = path.parent().unwrap_or(path);
+            for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+                let sibling = entry.path().display().to_string();
+                if sibling
+                    .strip_prefix(&prefix)
+                    .is_some_and(|suffix| suffix.parse::<u64>().is_ok())
+                {
+                    summary.messages.push(format!(
+                        "warning: {sibling} is from an earlier recovery and may have newer data: to \
+                         restore it, make it the target of the read-only backup in regions.toml"
+                    ));
+                }
+            }
+        }
+    }
+    Ok(())
 }
 
 fn backup_tables(config: &Table) -> impl Iterator<Item = &Table> {

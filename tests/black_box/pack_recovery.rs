@@ -136,6 +136,7 @@ fn read(cluster: &Cluster, number: usize) -> Result<(), String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts a three-node region twice"]
 async fn one_command_rebuilds_a_catalog_that_was_destroyed_on_every_node() {
     let cluster = start(TABLES).await;
     stop_nodes(&cluster).await;

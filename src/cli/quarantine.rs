@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of scans that may fail, for example during the election that follows a restart.
 const FAILED_SCANS_MAX: u32 = 3;
 
-/// Scans until nothing more is adopted, and then checks every object.
+/// Scans until nothing more is adopted, and then locates the data of every object.
 pub(super) async fn rebuild(context: &mut Context) -> Result<Outcome, CliError> {
     let client = context.connection.client()?;
     let mut failures = 0;
@@ -30,6 +30,7 @@ pub(super) async fn rebuild(context: &mut Context) -> Result<Outcome, CliError> 
     };
     let is_complete = show(&quarantine, context)?;
     let verified = Box::pin(missing_objects::run(context)).await?;
+    note("the data was located but not read; reads and the background scrub detect corruption");
     Ok(if is_complete {
         verified
     } else {

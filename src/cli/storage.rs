@@ -26,9 +26,9 @@ pub(crate) enum StorageCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Rebuild a region's pack catalog from its disks and its cold store, and check every object
+    /// Rebuild a region's pack catalog from its disks and its cold store, and list missing objects
     #[command(
-        after_help = "Covers the region of the --endpoint node, including its placements. Safe to run at any time. Start all nodes first. The exit code is 0 if the data of every object exists."
+        after_help = "Covers the region of the --endpoint node, including its placements. Safe to run at any time. Start all nodes first. The exit code is 0 if the data of every object exists. The data itself is not read."
     )]
     Rebuild,
     /// Delete a region's quarantined data before its week has passed

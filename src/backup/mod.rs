@@ -61,5 +61,6 @@ pub(crate) use owned_cold::OwnedColdStore;
 pub(crate) use restore::{RestorePoint, RestoreRequest, RestoreScope};
 pub(crate) use service::Backups;
 pub(crate) use sites::Sites;
+pub(crate) use system_records::find_unusable_key;
 pub(crate) use target::Target;
 pub(crate) use verify::verify;

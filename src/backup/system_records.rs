@@ -4,10 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::TryStreamExt as _;
 
+use crate::auth::AuthKey;
 use crate::backup::error::BackupError;
+use crate::backup::image::{Contents, END, Image};
+use crate::backup::jobs::Progress;
+use crate::backup::manifest::Manifest;
 use crate::backup::reconcile::Reconciler;
 use crate::backup::restore::{Restore, RestoreScope};
+use crate::backup::target::Target;
+use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::{kms_keys, system_records};
+use crate::coordinator::kms_keys::identity;
 use crate::model::change::ConflictPolicy;
 use crate::model::feed::{Event, Selector, Value};
 use crate::model::ids::{HandlerName, Namespace, Tenant};
@@ -25,6 +32,49 @@ const OPERATIONAL_PREFIXES: [&str; 7] = [
     "restore",
     "site:",
 ];
+
+/// Names an access key or KMS key in a global backup that cannot be used with `auth_key`.
+pub(crate) async fn find_unusable_key(
+    target: &Target,
+    auth_key: Option<AuthKey>,
+) -> Result<Option<String>, BackupError> {
+    let manifest = Manifest::load(target).await?;
+    let scratch = std::env::temp_dir();
+    let progress = Progress::default();
+    let image = Image::build(
+        (target, &manifest),
+        END,
+        Contents::Nothing,
+        (scratch.as_path(), 0),
+        &progress,
+    )
+    .await?;
+    let search = image.run(move |image| {
+        let store = &image.store;
+        let auth_key = auth_key.as_ref();
+        for record in system_records::record_ids(store, &Namespace::iam())? {
+            if let Some(id) = access_key::id_of(&record)
+                && let Some(payload) = system_records::newest_payload(store, &record)?
+                && auth_key.is_none_or(|auth_key| auth_key.verify(id, &payload).is_err())
+            {
+                return Ok(Some(format!("access key {id}")));
+            }
+        }
+        let settings = NamespaceCatalog::load(store)?;
+        for tenant in kms_keys::tenants(store)? {
+            for key in kms_keys::list(store, &settings.kms_prefix(tenant))? {
+                let id = identity(tenant, key.name, key.id);
+                if let Some(sealed) = &key.secret
+                    && auth_key.is_none_or(|auth_key| auth_key.reveal(id, sealed, |_| ()).is_none())
+                {
+                    return Ok(Some(format!("KMS key {}", key.name)));
+                }
+            }
+        }
+        Ok(None)
+    });
+    search.await
+}
 
 impl Restore<'_> {
     /// Warns about each kind of `_iam` record that is not restored, including unknown kinds.

@@ -62,7 +62,7 @@ pub(crate) struct KmsKeys {
 }
 
 /// Returns the associated data that binds a sealed secret to its record.
-fn identity(tenant: Option<Tenant>, name: KmsKeyName, id: KmsKeyId) -> String {
+pub(crate) fn identity(tenant: Option<Tenant>, name: KmsKeyName, id: KmsKeyId) -> String {
     format!("kms/{}/{name}/{id}", tenant.as_ref().map_or("", Tenant::as_str))
 }
 

@@ -9,9 +9,9 @@ use toml::Table;
 
 use super::{AUTH_KEY, FORMAT, RecoverySecrets, Summary, absolute, file_options, invalid, read_text};
 use crate::auth::{self, AuthKey};
-use crate::backup::{Manifest, Target};
+use crate::backup::{Manifest, Target, find_unusable_key};
 use crate::cli::error::CliError;
-use crate::config::ClusterConfig;
+use crate::config::{BackupConfig, ClusterConfig};
 use crate::transport::certificates::{CertificateDir, Overwrite, write_atomic};
 
 /// Arguments of `backup secrets save`.
@@ -51,6 +51,10 @@ pub(super) async fn run(args: &SaveArgs) -> Result<Summary, CliError> {
         .unwrap_or_else(|| args.config.with_file_name("certs"));
     add_certificate_directory(&mut secrets, &cluster, &certs, &mut summary)?;
     let opened = open_backups(&secrets, &cluster, &mut summary).await;
+    let mut global = cluster.backups.iter().filter(|backup| backup.placement.is_none());
+    if let Some(backup) = global.find(|backup| opened.contains(backup.name.as_str())) {
+        Box::pin(check_auth_key(backup, &certs.join(auth::FILE_NAME), &mut summary)).await?;
+    }
     for option in file_options(&mut table, "secrets") {
         let path = Path::new(option.value.as_str());
         match option.backup() {
@@ -133,6 +137,22 @@ async fn open_backups(
         }
     }
     opened
+}
+
+/// Checks that the access keys and KMS keys in a global backup work with the `auth.key` at `path`.
+async fn check_auth_key(backup: &BackupConfig, path: &Path, summary: &mut Summary) -> Result<(), CliError> {
+    let auth_key = AuthKey::load(path).map_err(invalid)?;
+    let target = Target::open(&backup.target).await.map_err(invalid)?;
+    match find_unusable_key(&target, auth_key).await {
+        Ok(None) => {}
+        Ok(Some(key)) => summary.missing.push(format!(
+            "the auth.key that {key} needs: save a new file with a node's directory in --certs"
+        )),
+        Err(error) => summary
+            .messages
+            .push(format!("warning: auth.key was not checked: {error}")),
+    }
+    Ok(())
 }
 
 /// Adds a file. Never replaces a secret, which could be the last copy of an older backup's key.

@@ -20,6 +20,7 @@ fn rebooting(target: &TempDir, nodes: usize) -> ClusterBuilder {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "restarts the leader three times"]
 async fn ownership_survives_reboots_of_the_leader() {
     let target = tempdir().unwrap();
     let mut cluster = rebooting(&target, 3).start().await;

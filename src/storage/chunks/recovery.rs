@@ -69,17 +69,7 @@ pub(super) fn scan(index: &Index) -> Result<SegmentNumber, StoreError> {
         fs::metadata(segment::path(&index.directory(disk), number)).map_or(0, |file| file.len())
     };
     let known = index.segments();
-    let mut files: BTreeMap<SegmentNumber, Vec<Arc<Disk>>> = BTreeMap::new();
-    for disk in index.disks.readable() {
-        let directory = index.directory(&disk);
-        let numbers = segment::numbers(&directory).unwrap_or_else(|error| {
-            tracing::error!(directory = %directory.display(), %error, "cannot list the chunk segments");
-            [].into()
-        });
-        for number in numbers {
-            files.entry(number).or_default().push(Arc::clone(&disk));
-        }
-    }
+    let mut files = list_files(index);
     let mut newest = files
         .keys()
         .chain(known.keys())
@@ -130,6 +120,22 @@ pub(super) fn scan(index: &Index) -> Result<SegmentNumber, StoreError> {
     }
     index.set_disks(homes);
     Ok(newest)
+}
+
+/// Returns the disks that have a file for each segment number.
+fn list_files(index: &Index) -> BTreeMap<SegmentNumber, Vec<Arc<Disk>>> {
+    let mut files: BTreeMap<SegmentNumber, Vec<Arc<Disk>>> = BTreeMap::new();
+    for disk in index.disks.readable() {
+        let directory = index.directory(&disk);
+        let numbers = segment::numbers(&directory).unwrap_or_else(|error| {
+            tracing::error!(directory = %directory.display(), %error, "cannot list the chunk segments");
+            [].into()
+        });
+        for number in numbers {
+            files.entry(number).or_default().push(Arc::clone(&disk));
+        }
+    }
+    files
 }
 
 /// Gives a segment an unused number, because another disk has a segment with the same number.

@@ -61,7 +61,8 @@ mod dns;
 pub mod erasure;
 #[cfg(feature = "node")]
 pub mod feeds;
-#[cfg(all(test, feature = "node"))]
+#[cfg(test)]
+#[cfg(feature = "node")]
 mod formats_test;
 #[cfg(feature = "testing")]
 #[doc(hidden)]

@@ -60,7 +60,8 @@ async fn lost_versions_of_every_kind_are_repaired_in_place() {
     }
     // Enough parts to need a chunk list, with boundaries that a new upload would not reproduce.
     let part = content("part", 20_000);
-    let parts = vec![Arc::new(version_of(&node.store_object("parts", &part).await)); 20];
+    let stored = Arc::new(version_of(&node.store_object("parts", &part).await));
+    let parts = vec![stored; 20];
     let admission = node.coordinator().admitter.admit(0, None).unwrap();
     let joined = node
         .objects

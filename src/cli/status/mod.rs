@@ -107,6 +107,20 @@ fn as_json(reports: &[NodeReport], redundancy: &Redundancy) -> Vec<Value> {
 /// nodes on which purging is blocked.
 fn render(reports: &[NodeReport]) -> String {
     let mut text = table::render(reports);
+    for (raw, status) in reports.iter().flat_map(|report| &report.result) {
+        for reason in raw["reasons"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+        {
+            text.push('\n');
+            text.push_str(&text::escape(&format!(
+                " {} is {}: {reason}",
+                status.node, status.state
+            )));
+        }
+    }
     if let Some(nodes) = nodes_table::render(reports) {
         text.push_str("\n\n");
         text.push_str(&nodes);

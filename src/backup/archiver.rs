@@ -273,11 +273,7 @@ impl Archiver {
                     )
                     .await?;
                 self.is_consumer_stale |= page.has_activity;
-                let repairs = &mut self.writer.manifest.state.repaired_at;
-                let is_repaired = match repairs.insert(partition, page.repaired_at) {
-                    Some(known) => page.repaired_at != known && page.repaired_at != WallTime::default(),
-                    None => Some(&page.repaired_at) > snapshot_times.get(&partition),
-                };
+                let is_repaired = self.on_repair_time(partition, page.repaired_at, &snapshot_times);
                 if page.has_gap || is_repaired {
                     tracing::warn!(backup = %self.config.name, %partition, "the log is missing changes that were not archived; taking a new snapshot");
                     self.writer.manifest.header.needs_snapshot.insert(partition);
@@ -319,6 +315,20 @@ impl Archiver {
         self.backups
             .publish(self.config.name, Some(&self.writer.manifest));
         Ok(())
+    }
+
+    /// Records the time of a partition's last repair, and returns whether that repair is new.
+    fn on_repair_time(
+        &mut self,
+        partition: PartitionId,
+        repaired_at: WallTime,
+        snapshot_times: &BTreeMap<PartitionId, WallTime>,
+    ) -> bool {
+        let repairs = &mut self.writer.manifest.state.repaired_at;
+        match repairs.insert(partition, repaired_at) {
+            Some(known) => repaired_at != known && repaired_at != WallTime::default(),
+            None => Some(&repaired_at) > snapshot_times.get(&partition),
+        }
     }
 
     fn chunks_to_retry(&mut self, now: WallTime) -> Vec<Reference> {

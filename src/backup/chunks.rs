@@ -104,13 +104,7 @@ impl StoredChunks {
                 let mut read = read.ok();
                 // Without the list, a prune would delete the only copy of the listed chunks.
                 if read.is_none() && self.0.contains(&chunk.id.into()) {
-                    let reader = match &mut archived {
-                        Some(reader) => reader,
-                        empty => empty.insert(ChunkReader::load(&writer.target, &writer.manifest).await?),
-                    };
-                    if reader.locations.contains_key(&chunk.id.into()) {
-                        read = intact(reader.read(chunk.id).await)?;
-                    }
+                    read = read_archived(&mut archived, writer, chunk.id).await?;
                 }
                 let missing = &mut writer.manifest.header.missing_chunks;
                 let Some(bytes) = read else {
@@ -154,6 +148,22 @@ impl StoredChunks {
             .retain(|(chunk, _)| !is_recovered(chunk.id.into()));
         Ok(hashes.into_iter().collect())
     }
+}
+
+/// Reads a chunk from the backup itself. Loads `reader` on first use.
+async fn read_archived(
+    reader: &mut Option<ChunkReader>,
+    writer: &ManifestWriter,
+    id: ChunkId,
+) -> Result<Option<Bytes>, BackupError> {
+    let reader = match reader {
+        Some(reader) => reader,
+        empty => empty.insert(ChunkReader::load(&writer.target, &writer.manifest).await?),
+    };
+    if !reader.contains(id) {
+        return Ok(None);
+    }
+    intact(reader.read(id).await)
 }
 
 /// Reads object data from a backup.

@@ -20,7 +20,7 @@ use crate::model::storage_class::{Demand, Tier};
 use crate::model::storage_report::{Reclaimable, StorageReport, TierUsage, is_low_on_space};
 use crate::packs::layout::RegionLayout;
 use crate::packs::orphans::Orphans;
-use crate::packs::region::{TIMEOUT, unavailable};
+use crate::packs::region::{PackRegion, TIMEOUT, unavailable};
 use crate::packs::survey::{self, Finding};
 use crate::packs::writer::{PackQueue, PackWriter, Queued};
 use crate::packs::{next_scan, sweeper};
@@ -97,6 +97,22 @@ struct Scan {
 }
 
 impl Scan {
+    /// Reports the totals of a finished scan.
+    fn publish(&self, region: &PackRegion) {
+        region
+            .chunks
+            .quarantine
+            .set_amount(UnknownKind::Packs, self.quarantined);
+        region
+            .conditions
+            .set("packs/conversion", self.layout.conversion_condition());
+        {
+            let mut tally = region.stats.tally.lock();
+            (tally.tiers, tally.moving_bytes, tally.health.lost) = (self.tiers, self.moving_bytes, self.lost);
+        }
+        *region.stats.reclaimable_packs.lock() = self.reclaimable;
+    }
+
     /// Returns whether a pack has a shard on a node that is low on space.
     fn is_urgent(&self, pack: &Pack) -> bool {
         pack.shards()
@@ -465,18 +481,7 @@ impl Compactor {
             }
         }
         activity.set_progress(256, Some(256));
-        region
-            .chunks
-            .quarantine
-            .set_amount(UnknownKind::Packs, scan.quarantined);
-        region
-            .conditions
-            .set("packs/conversion", scan.layout.conversion_condition());
-        {
-            let mut tally = region.stats.tally.lock();
-            (tally.tiers, tally.moving_bytes, tally.health.lost) = (scan.tiers, scan.moving_bytes, scan.lost);
-        }
-        *region.stats.reclaimable_packs.lock() = scan.reclaimable;
+        scan.publish(region);
         let has_written = writer.flush(&mut scan.queue).await?;
         result?;
         let mut interval = region.options.pack_interval;

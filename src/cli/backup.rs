@@ -128,38 +128,7 @@ pub(crate) async fn run(command: BackupCommand, context: &mut Context) -> Result
         BackupCommand::Restore(args) => restore::run(&args, context).await,
         BackupCommand::Secrets(command) => command.run(context).await,
         BackupCommand::Jobs { id: Some(id) } => wait(&id, context).await,
-        BackupCommand::Jobs { id: None } => {
-            let list: BackupJobs = context
-                .connection
-                .client()?
-                .send_json(Request::get(RequestPath::new(JOBS)), "list the jobs")
-                .await?;
-            let rows = list.jobs.iter().map(|job| {
-                let status = if job.state == "running" {
-                    describe(&job.progress)
-                } else {
-                    job.message.clone()
-                };
-                [
-                    &job.id,
-                    &job.requested_at,
-                    &job.backup,
-                    &job.kind,
-                    &job.state,
-                    &status,
-                ]
-                .map(String::clone)
-            });
-            context.show(
-                &list,
-                &text::columns(
-                    ["job", "requested", "backup", "kind", "state", "status"],
-                    rows,
-                    "no recent jobs",
-                ),
-            )?;
-            Ok(Outcome::Success)
-        }
+        BackupCommand::Jobs { id: None } => list_jobs(context).await,
         BackupCommand::Cancel { id } => {
             let request = Request::new(Method::DELETE, RequestPath::new(JOBS).segment(&id)?);
             let job: BackupJob = context
@@ -171,6 +140,39 @@ pub(crate) async fn run(command: BackupCommand, context: &mut Context) -> Result
             Ok(Outcome::from(job.state == "canceled"))
         }
     }
+}
+
+async fn list_jobs(context: &mut Context) -> Result<Outcome, CliError> {
+    let list: BackupJobs = context
+        .connection
+        .client()?
+        .send_json(Request::get(RequestPath::new(JOBS)), "list the jobs")
+        .await?;
+    let rows = list.jobs.iter().map(|job| {
+        let status = if job.state == "running" {
+            describe(&job.progress)
+        } else {
+            job.message.clone()
+        };
+        [
+            &job.id,
+            &job.requested_at,
+            &job.backup,
+            &job.kind,
+            &job.state,
+            &status,
+        ]
+        .map(String::clone)
+    });
+    context.show(
+        &list,
+        &text::columns(
+            ["job", "requested", "backup", "kind", "state", "status"],
+            rows,
+            "no recent jobs",
+        ),
+    )?;
+    Ok(Outcome::Success)
 }
 
 /// Runs `storage claim`.

@@ -297,9 +297,11 @@ impl SmallRegion {
                 let free = space.f_bavail * space.f_frsize;
                 check(free > Self::RESERVE + 6 * MIB, format!("{free} bytes are free"))?;
             }
-            self.put(&url).await
+            Ok::<_, String>(())
         })
         .await;
+        // The leader receives the disk state of the other nodes about once per second.
+        wait_until("writes resume", async || self.put(&url).await).await;
     }
 }
 

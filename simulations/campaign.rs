@@ -15,6 +15,7 @@ use crate::locks;
 use crate::lost_quorum;
 use crate::mix::Mix;
 use crate::packs;
+use crate::procedures;
 use crate::regions;
 use crate::rollback;
 use crate::run::{Report, run};
@@ -165,6 +166,8 @@ pub enum Campaign {
     Locks,
     /// Erasure coding, repair and tiering under crashes and lost shards.
     Packs,
+    /// Node replacements and snapshot restores in a region with objects.
+    Procedures,
     /// Rolling upgrades and downgrades.
     Upgrades,
 }
@@ -182,6 +185,7 @@ impl Campaign {
             Self::Regions => regions::mix(seed),
             Self::Locks => locks::mix(seed),
             Self::Packs => packs::mix(seed),
+            Self::Procedures => procedures::mix(seed),
             Self::Upgrades => upgrades::mix(seed),
             Self::Tickets => tickets::mix(seed),
             Self::Departures => departures::mix(seed),
@@ -199,6 +203,7 @@ impl Campaign {
             Self::Regions => (&regions::REQUIRED, regions::SEEDS_THAT_REACH_ALL),
             Self::Locks => (&locks::REQUIRED, locks::SEEDS_THAT_REACH_ALL),
             Self::Packs => (&packs::REQUIRED, packs::SEEDS_THAT_REACH_ALL),
+            Self::Procedures => (&procedures::REQUIRED, procedures::SEEDS_THAT_REACH_ALL),
             Self::Upgrades => (&upgrades::REQUIRED, upgrades::SEEDS_THAT_REACH_ALL),
             Self::Tickets => (&tickets::REQUIRED, tickets::SEEDS_THAT_REACH_ALL),
             Self::Departures => (&departures::REQUIRED, departures::SEEDS_THAT_REACH_ALL),

@@ -13,6 +13,7 @@ use crate::locks;
 use crate::lost_quorum;
 use crate::mix::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, Mix};
 use crate::packs;
+use crate::procedures;
 use crate::regions;
 use crate::rollback;
 use crate::run::run;
@@ -138,6 +139,8 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
         Mutation::ResumeWithoutRewind | Mutation::FeedIgnoresConflicts => mix.has_feeds = true,
         Mutation::DecideLocksLocally | Mutation::EndLockByLocalClock => mix = locks::mix(seed),
         Mutation::DeletePackWithoutSurvey | Mutation::SweepShardsInFlight => mix = packs::mix(seed),
+        Mutation::CheckOnlyRows => mix = procedures::mix(2 * seed - 1),
+        Mutation::SweepUnknownShards => mix = procedures::mix(2 * seed),
         Mutation::SpendForeignRights => mix = tickets::mix(seed),
         // Every fourth seed has a rollback.
         Mutation::InheritLostRights => mix = tickets::mix(4 * seed),

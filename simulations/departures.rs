@@ -168,7 +168,7 @@ impl Departure {
         let command = match self {
             Self::Decommission => "decommission",
             Self::Eviction if regions.len() == 2 => "evict?force=true",
-            Self::Eviction => "evict?abandon_objects=true",
+            Self::Eviction => "evict",
         };
         let (target, mut is_healed) = (format!("/v1/cluster/regions/{}/{command}", regions[0]), false);
         while world.now() - started < FAULT_DURATION + mix.settle_time {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll::model::health::{RegionState, Severity};
+use atoll::model::health::RegionState;
 use atoll::model::tick::Tick;
 use atoll::ports::clock::Clock as _;
 
@@ -17,15 +17,7 @@ pub fn first_unhealthy(world: &World) -> Option<String> {
         // Outside the node's runtime, the uptime of a worker would be measured in real time.
         let report = world.enter(*site, || handles.health_checker.check())?;
         let (state, reasons) = (report.state.name(), report.reasons);
-        // Some scenarios destroy data or shrink a region on purpose. The object checkers judge that.
-        let conditions = world.enter(*site, || handles.health_checker.all_conditions())?;
-        let is_about_data = |reason: &String| {
-            conditions
-                .iter()
-                .any(|condition| condition.severity >= Severity::AtRisk && condition.summary == *reason)
-        };
-        let is_expected = report.state == RegionState::Degraded && reasons.iter().all(is_about_data);
-        (report.state != RegionState::Healthy && !is_expected)
+        (report.state != RegionState::Healthy)
             .then(|| format!("{site} is still {state} long after all faults were healed: {reasons:?}"))
     })
 }

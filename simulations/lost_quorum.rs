@@ -114,10 +114,17 @@ impl Disaster {
         }
     }
 
-    fn command(&self) -> Request<Body> {
+    /// Builds the recovery command, which is forced only if every copy of a partition is destroyed.
+    fn command(&self, world: &World) -> Request<Body> {
+        let has_survived = |partition: PartitionId| {
+            self.survivors
+                .iter()
+                .any(|site| world.applied(*site, partition).is_some())
+        };
+        let is_forced = world.regions().len() == 1 && !world.partitions().ids().all(has_survived);
         let lost: Vec<&str> = self.lost.iter().map(|site| site.node.as_str()).collect();
         let target = format!(
-            "/v1/cluster/nodes/recover?lost={}&confirm=true&force=true",
+            "/v1/cluster/nodes/recover?lost={}&confirm=true&force={is_forced}",
             lost.join(",")
         );
         let request = Request::post(target).body(Body::empty());
@@ -130,7 +137,7 @@ impl Disaster {
         if self.dice.percent(50) {
             // By now, the connections to the lost nodes have timed out and delay no survey.
             run_for(world, Duration::from_secs(5));
-            let (gateway, request) = (world.gateway(), self.command());
+            let (gateway, request) = (world.gateway(), self.command(world));
             world.spawn_client(async move {
                 gateway
                     .call(region, request, Duration::ZERO, RESPONSE_TIMEOUT)
@@ -161,7 +168,8 @@ impl Disaster {
     fn run_command(&self, world: &mut World, region: RegionId) -> Result<String, String> {
         let mut error = String::new();
         for _ in 0..ATTEMPTS_MAX {
-            match call(world, region, self.command()) {
+            let request = self.command(world);
+            match call(world, region, request) {
                 CallResult::Responded(response) if response.status().is_success() => {
                     let plan = String::from_utf8_lossy(response.body()).into_owned();
                     world.recorder().event(format_args!("recovered {region}: {plan}"));

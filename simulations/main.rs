@@ -36,6 +36,7 @@ mod nodes;
 mod objects;
 mod operator;
 mod packs;
+mod procedures;
 mod regions;
 mod rollback;
 mod run;
@@ -103,6 +104,9 @@ struct Arguments {
     /// Upgrade and downgrade nodes, and finalize the upgrade.
     #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "packs", "mutations", "scenarios", "scenario", "bug"])]
     upgrades: bool,
+    /// Replace all nodes in turn, or restore a majority from snapshots, in a region with objects.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "packs", "upgrades", "mutations", "scenarios", "scenario", "bug"])]
+    procedures: bool,
     /// Print the traffic and lag of mesh and hub topologies with up to 30 regions.
     #[arg(long, exclusive = true)]
     topologies: bool,
@@ -151,6 +155,7 @@ fn main() -> ExitCode {
         false if arguments.regions => Campaign::Regions,
         false if arguments.locks => Campaign::Locks,
         false if arguments.packs => Campaign::Packs,
+        false if arguments.procedures => Campaign::Procedures,
         false if arguments.upgrades => Campaign::Upgrades,
         false if arguments.tickets => Campaign::Tickets,
         false if arguments.departures => Campaign::Departures,

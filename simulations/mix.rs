@@ -13,6 +13,7 @@ use atoll::model::limits;
 use crate::departures::Departure;
 use crate::dice::Dice;
 use crate::hubs;
+use crate::procedures::Procedure;
 use crate::rollback::Rollback;
 use crate::splits::faults::AimedFault;
 use crate::tickets::Sale;
@@ -167,6 +168,8 @@ pub struct Mix {
     pub has_locks: bool,
     /// Replaces the usual workload and checkers with those of [`crate::packs`].
     pub has_packs: bool,
+    /// Replaces the usual workload and checkers with those of [`crate::procedures`].
+    pub procedure: Option<Procedure>,
     /// Whether the nodes start with the previous release, and [`crate::upgrades`] upgrades them.
     pub is_upgrade: bool,
     /// Whether [`crate::splits`] generated the run.
@@ -231,6 +234,7 @@ impl Mix {
             sale: None,
             has_locks: false,
             has_packs: false,
+            procedure: None,
             is_upgrade: false,
             is_split_campaign: false,
             duration: Duration::from_secs(dice.between(8, 25)),

@@ -160,6 +160,7 @@ fn options(mix: &Mix) -> String {
         _ if mix.is_upgrade => "--upgrades",
         _ if mix.joining_regions > 0 => "--regions",
         _ if mix.has_locks => "--locks",
+        _ if mix.procedure.is_some() => "--procedures",
         _ if mix.has_packs => "--packs",
         _ if mix.sale.is_some() => "--tickets",
         _ if mix.departure.is_some() => "--departures",
@@ -179,6 +180,9 @@ struct Operators {
 
 /// Runs the workload of a run that has its own checks, and returns the number of operations.
 fn run_own_workload(mix: &Mix, world: &mut World, chaos: &mut Chaos) -> Option<usize> {
+    if let Some(procedure) = mix.procedure {
+        return Some(procedure.run(mix, world, chaos));
+    }
     match (mix.departure, mix.sale) {
         (Some(departure), _) => Some(departure.run(mix, world, chaos)),
         (_, Some(sale)) => Some(sale.run(mix, world, chaos)),

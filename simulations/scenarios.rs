@@ -15,6 +15,7 @@ use crate::hubs;
 use crate::locks;
 use crate::mix::{ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, Mix};
 use crate::packs;
+use crate::procedures;
 use crate::splits::Case;
 use crate::splits::faults::AimedFault::{LeaderAhead, LeaderBehind, Offline};
 use crate::splits::faults::LeaderFault::{Crash, Isolate};
@@ -33,7 +34,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 47] = [
+const SCENARIOS: [Scenario; 49] = [
     Scenario {
         name: "day-long-partition",
         description: "a region is partitioned for 24 hours under load: queues and memory stay bounded, \
@@ -312,6 +313,18 @@ const SCENARIOS: [Scenario; 47] = [
         description: "objects survive crashes and lost shards while they are encoded and tiered",
         mix: || packs::mix(1),
         must_reach: &[packs::ENCODED, packs::ARCHIVED, packs::DELETED],
+    },
+    Scenario {
+        name: "nodes-replaced-in-turn",
+        description: "each node is wiped as soon as the safety check allows it, and no object is lost",
+        mix: || procedures::mix(1),
+        must_reach: &[procedures::DELAYED],
+    },
+    Scenario {
+        name: "pack-catalog-rolled-back",
+        description: "two of three data directories are restored, and the newer stripes are adopted",
+        mix: || procedures::mix(2),
+        must_reach: &[procedures::UNLISTED],
     },
     Scenario {
         name: "ticket-sale",

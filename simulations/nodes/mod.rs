@@ -444,11 +444,16 @@ impl NodeOperator {
 
     /// Sends a membership command for `site` to `endpoint`, which may be the same node.
     fn command(&self, world: &World, endpoint: Site, site: Site, verb: &'static str) {
-        let option = match verb {
-            "remove" if self.dice.percent(FEWER_REPLICAS_PERCENT) => "?force=true&fewer_replicas=true",
-            // Consensus must stay correct even if an operator overrides the durability check.
-            "remove" | "drain" => "?force=true",
-            _ => "",
+        // Only a region that shrinks to one node gives up its redundancy on purpose.
+        let keeps_one_node = self
+            .operators
+            .iter()
+            .any(|operator| operator.region == site.region && operator.desired.roles.len() == 1);
+        let allows_fewer_replicas = verb == "remove" && self.dice.percent(FEWER_REPLICAS_PERCENT);
+        let option = match (allows_fewer_replicas, keeps_one_node) {
+            (true, true) => "?fewer_replicas=true&force=true",
+            (true, false) => "?fewer_replicas=true",
+            (false, _) => "",
         };
         let request = Request::post(format!("/v1/cluster/nodes/{}/{verb}{option}", site.node))
             .body(Body::empty())
@@ -492,8 +497,8 @@ fn next_command(desired: &DesiredMembership, world: &World, endpoint: Site) -> O
     let site_of = |node| sites.iter().copied().find(|site| site.node == node);
     let is_member = |site: &&Site| members.keys().any(|member| member.node == site.node);
     let missing = desired.roles.keys().find(|site| !is_member(site));
-    // The last member can only be removed after another node has joined.
-    if let (1, Some(site)) = (members.len(), missing) {
+    // A removal that leaves fewer than two members is rejected, so the new node must join first.
+    if let (1 | 2, Some(site)) = (members.len(), missing) {
         return Some((*site, "add"));
     }
     for (member, role) in &members {

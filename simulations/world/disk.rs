@@ -117,6 +117,12 @@ impl SimDisk {
         Arc::clone(&self.chunks)
     }
 
+    /// Takes over the chunks and shards of `previous`.
+    pub fn keep_object_data(&mut self, previous: &Self) {
+        self.chunks = previous.chunks();
+        self.shards = Arc::clone(&previous.shards);
+    }
+
     /// Returns all keys and values in a column family.
     pub fn all(&self, family: Family) -> Vec<(Bytes, Bytes)> {
         let view = self.memory.view();

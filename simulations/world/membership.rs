@@ -131,6 +131,15 @@ impl World {
         restored.expect("a new disk has no faults");
     }
 
+    /// Restores the store of a stopped machine from a snapshot, and keeps its chunks and shards.
+    pub fn restore_data_directory(&mut self, site: Site, image: &WriteSet) {
+        let previous = Arc::clone(&self.machine(site).disk);
+        self.restore_disk(site, image);
+        let disk = Arc::get_mut(&mut self.node_mut(site).machine.disk);
+        disk.expect("no process has opened the new disk")
+            .keep_object_data(&previous);
+    }
+
     /// Returns the member ID stored on a node's disk, or `None` if the disk is empty.
     pub fn member(&self, site: Site) -> Option<MemberId> {
         let identity = stored_identity(self.machine(site).disk.contents())?;

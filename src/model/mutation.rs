@@ -183,6 +183,10 @@ pub enum Mutation {
     DeletePackWithoutSurvey,
     /// The sweep deletes the shards of a pack that is still being written.
     SweepShardsInFlight,
+    /// The sweep deletes the shards of a pack that is not in the catalog.
+    SweepUnknownShards,
+    /// The safety check for stopping or destroying a node ignores object data.
+    CheckOnlyRows,
     /// An upgraded node writes its newest formats before the upgrade is finalized.
     UseFormatBeforeFinalize,
     /// An upgrade is finalized without the nodes that are unreachable.

@@ -96,6 +96,9 @@ impl<'a> ShardSweep<'a> {
             Some(Pack { stripe: None, .. }) if mutation::is_on(Mutation::SweepShardsInFlight) => {
                 region.shards.remove(id).await.map_err(unavailable)
             }
+            None if mutation::is_on(Mutation::SweepUnknownShards) => {
+                region.shards.remove(id).await.map_err(unavailable)
+            }
             Some(pack) if pack.claims(id, region.identity.node) => Ok(()),
             Some(pack) => self.resolve_copy(id, &pack).await,
             None => {

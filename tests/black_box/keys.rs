@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use futures_util::future::join_all;
 use serde_json::Value;
 
+use crate::harness::tenants::Tenants;
 use crate::harness::{
     Cluster, CommandOutput, Region, atoll, atoll_command, check, command_output, wait_until,
 };
@@ -325,4 +326,15 @@ async fn audit_log_records_key_changes_without_secrets() {
         "{}",
         output.stdout
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "repeats an in-process test, which also simulates a day-long outage"]
+async fn keys_of_a_surviving_region_have_no_deadline_by_default() {
+    let cluster = Tenants::start(2, 1, "").await.cluster;
+    cluster.eu().kill();
+    let metrics = cluster.us().call("GET", "/metrics", "").await.text();
+    let is_deadline = |line: &&str| line.starts_with("atoll_iam_validity_remaining_seconds");
+    let deadline = metrics.lines().find(is_deadline).unwrap();
+    assert!(deadline.ends_with(" NaN"), "{deadline}");
 }

@@ -163,6 +163,41 @@ async fn stripes_without_redundancy_are_reported_and_block_maintenance() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for packing, and restarts a region"]
+async fn default_scheme_survives_the_loss_of_two_copies() {
+    let cluster = start(3, "auto", FAST_PACKING, "").await;
+    let nodes = cluster.nodes();
+    // Gives a weaker scheme the time to replace the replicas.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    for node in nodes {
+        node.kill();
+    }
+    for node in &nodes[..2] {
+        fs::remove_dir_all(node.data().join("chunks")).unwrap();
+        let _ = fs::remove_dir_all(node.data().join("shards"));
+    }
+    join_all(nodes.iter().map(|node| node.start())).await;
+    cluster.linked().await;
+    assert_readable(&nodes[0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for the garbage collector"]
+async fn space_of_deleted_objects_is_reported_as_reclaimable() {
+    let cluster = start(1, "auto", FAST_PACKING, "").await;
+    let node = &cluster.nodes()[0];
+    for number in 1..OBJECTS {
+        run(node, &format!("object rm photos/{number}")).expect(0);
+    }
+    wait_until("the space and the delay are reported", async || {
+        let status = node.call("GET", "/v1/cluster/storage", "").await.json();
+        let is_positive = |field: &str| status[field].as_u64() > Some(0);
+        check(is_positive("reclaimable_bytes") && is_positive("reclaimable_in_seconds"), &status)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn node_can_be_removed_through_its_endpoint() {
     let cluster = start(3, "auto", "", "").await;
     let nodes = cluster.nodes();

@@ -272,6 +272,100 @@ async fn target_without_an_owner_is_claimed_by_the_original_but_not_by_a_copy() 
     ok(&cluster, "backup create");
 }
 
+const FAST_PACKING: &str = "[storage]\npack_after_ms = 200\npack_interval_ms = 100\n";
+
+async fn wait_until_packed(cluster: &Cluster) {
+    for node in cluster.nodes() {
+        wait_until("packs have replaced the replicas", async || {
+            let status = node.call("GET", "/v1/cluster/storage", "").await.json();
+            let has_data = |tier: usize| status["tiers"][tier]["logical_bytes"].as_u64() > Some(0);
+            check(!has_data(0) && (1..4).any(has_data), &status)
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for tiering and a scrub"]
+async fn corrupt_cold_object_is_found_without_a_read() {
+    let (store, port) = start_store().await;
+    let cluster = prepare(1).await;
+    let node = cluster.us();
+    let cold = s3_target(&store, port, "cold");
+    node.edit_config(|text| format!("{text}[region.cold]\n{cold}{FAST_PACKING}scrub_interval_ms = 1000\nread_cache_bytes = 0\n"));
+    node.start().await;
+    ok(&cluster, "bucket create data");
+    put(&cluster, "old");
+    wait_until_packed(&cluster).await;
+
+    let listed = ok(&store, "object list external --recursive");
+    let is_pack = |word: &&str| word.starts_with("cold/") && !word.ends_with("owner");
+    let key = listed.split_whitespace().find(is_pack).unwrap();
+    ok(&store, &format!("object get external/{key} pack"));
+    let mut bytes = fs::read(store.dir().join("pack")).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(store.dir().join("pack"), bytes).unwrap();
+    ok(&store, &format!("object put pack external/{key}"));
+    wait_until("the pack is reported as lost", async || {
+        let status = node.call("GET", "/v1/cluster/storage", "").await.json();
+        check(status["lost_packs"] == 1, &status)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "uploads a large object, and waits for an erasure in two regions"]
+async fn lost_chunk_list_does_not_block_the_erasure_of_another_object() {
+    const MAGIC: &[u8] = b"atoll-manifest";
+    let cluster = prepare(2).await;
+    for node in cluster.nodes() {
+        node.edit_config(|text| format!("{text}{FAST_PACKING}"));
+        node.start().await;
+    }
+    cluster.linked().await;
+    ok(&cluster, "bucket create data");
+    put(&cluster, "small");
+    wait_until_packed(&cluster).await;
+
+    // The second region receives the row of the large object, but never its chunk list.
+    cluster.eu().stop().await;
+    fs::write(cluster.dir().join("upload"), vec![7_u8; 18 << 20]).unwrap();
+    ok(&cluster, "object put upload data/large");
+    cluster.us().stop().await;
+    let mut corrupted = 0;
+    for entry in fs::read_dir(cluster.us().data().join("chunks")).unwrap() {
+        let path = entry.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap_or_default();
+        while let Some(offset) = bytes.windows(MAGIC.len()).position(|window| window == MAGIC) {
+            bytes[offset] ^= 1;
+            fs::write(&path, &bytes).unwrap();
+            corrupted += 1;
+        }
+    }
+    assert_ne!(corrupted, 0);
+    join_all(cluster.nodes().iter().map(|node| node.start())).await;
+    cluster.converged().await;
+
+    let started = cluster.us().call("POST", "/v1/cluster/erasures?namespace=data&prefix=small", "").await.json();
+    let path = format!("/v1/cluster/erasures/{}", started["id"].as_str().unwrap());
+    wait_until("the erasure completes", async || {
+        let erasure = cluster.us().call("GET", &path, "").await.json();
+        check(erasure["state"] == "complete", &erasure)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_names_the_settings_that_it_omits() {
+    let cluster = start(1, WRITER).await;
+    put(&cluster, "old");
+    let point = create_point(&cluster);
+    cluster.us().call("PUT", "/v1/data/data", r#"{"quota_bytes": 100000000}"#).await.expect(200);
+    let job = ok(&cluster, &format!("backup restore --bucket data --at {point} --yes --json"));
+    assert!(job.contains("are not restored: quota"), "{job}");
+}
+
 /// Forwards connections to `port`. Once `is_armed` is set, withholds one write of the manifest,
 /// and sends its bytes to the returned channel instead.
 fn start_proxy(port: u16, is_armed: Arc<AtomicBool>) -> (u16, mpsc::Receiver<Vec<u8>>) {

@@ -29,6 +29,9 @@ use crate::wire::{agreement, codec, namespace};
 /// longer than the usual request timeout plus replication lag.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A proposed arbiter, and the epoch in which that region joined.
+pub(crate) type Candidate = (RegionId, Option<Epoch>);
+
 /// The right to create a bucket whose name is unique among all tenants.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Reservation {
@@ -72,7 +75,7 @@ impl Elections {
         let list = Arc::clone(self.peers.list());
         let joined = |region| list.entry(&region).map(|entry| entry.joined);
         // The epoch distinguishes a readmitted region from its former membership.
-        let candidate = (local, joined(local));
+        let candidate: Candidate = (local, joined(local));
         loop {
             let decision = Decision {
                 subject: &subject,

@@ -175,9 +175,10 @@ impl ErasureRecords {
                 Part::Job(_) | Part::Cutoff(..) => Precondition::Absent,
                 _ => Precondition::None,
             };
+            let stored: erasure::StoredPart = (id, part.clone());
             WriteRequest {
                 precondition,
-                ..iam_values::put(erasure::key_of(id, part).as_str(), &(id, part))
+                ..iam_values::put(erasure::key_of(id, part).as_str(), &stored)
             }
         });
         let writes = puts.chain(deleted.iter().map(delete)).collect();

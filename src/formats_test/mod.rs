@@ -4,8 +4,10 @@
 //! lists the formats that the release added, and its bytes never change. `unreleased.txt` lists the
 //! remaining formats.
 
+mod responses;
 mod roots;
 mod sampler;
+mod samples;
 mod sources;
 
 use std::collections::BTreeSet;

@@ -5,7 +5,7 @@ use crate::{
     api, auth, backup, catalog, cli, coordinator, health, model, objects, sinks, storage, supervision, wire,
 };
 
-/// Serializable types that are never encoded with the binary codec and have no golden bytes.
+/// Serializable types that are never encoded with the binary codec and are not sampled.
 pub(super) const TEXT_FORMATS: &[&str] = &[
     // Defined by the OpenID Connect specification.
     "atoll::auth::oidc::discovery::Metadata",
@@ -14,7 +14,7 @@ pub(super) const TEXT_FORMATS: &[&str] = &[
     "atoll::health::durability::DurabilityReport",
     "atoll::health::problems::HealthProblem",
     "atoll::model::durability::findings::DurabilityState",
-    // Flattened or untagged JSON, pinned by the tests of its module and by `tests/compatibility`.
+    // Flattened or untagged JSON, pinned by `samples.rs` or by the tests of its module.
     "atoll::auth::audit::line::Line",
     "atoll::node::encryption::DataKeyFile",
     "atoll::node::encryption::root_key::WrappedKey",
@@ -37,6 +37,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<catalog::dns_drains::DnsDrain>();
     sampler.add::<cli::recovery_secrets::RecoverySecrets>();
     sampler.add::<coordinator::departure_survey::UnshippedRange>();
+    sampler.add::<coordinator::elections::Candidate>();
     sampler.add::<coordinator::elections::Reservation>();
     sampler.add::<coordinator::response::Response>();
     sampler.add::<coordinator::rollback_survey::RollbackReport>();
@@ -59,6 +60,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<model::ownership::Owner>();
     sampler.add::<model::ownership::Site>();
     sampler.add::<model::pack::CatalogTotals>();
+    sampler.add::<model::pack::Contents>();
     sampler.add::<model::pack::Extent>();
     sampler.add::<model::pack::Pack>();
     sampler.add::<model::pack::PackDescription>();
@@ -87,6 +89,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<sinks::DeadLetter>();
     sampler.add::<storage::Identity>();
     sampler.add::<storage::disks::marker::Registry>();
+    sampler.add::<storage::pack_catalog::IndexEntry>();
     sampler.add::<supervision::ActivityStatus>();
     sampler.add::<wire::access_key::SignedKey>();
     sampler.add::<wire::chunks::ChunkLocation>();
@@ -94,8 +97,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<wire::consumer::Consumer>();
     sampler.add::<wire::durability::HeldPartitions>();
     sampler.add::<wire::durability::NodeReport>();
-    sampler.add::<wire::durability::HeldPartitions>();
-    sampler.add::<wire::durability::NodeReport>();
+    sampler.add::<wire::erasure::StoredPart>();
+    sampler.add::<wire::fenced::FencedMembers>();
     sampler.add::<wire::group::BatchHeader>();
     sampler.add::<wire::group::GroupRequest>();
     sampler.add::<wire::group::GroupResponse>();

@@ -76,7 +76,8 @@ impl Sampler {
         {
             return Err(Error::custom("encoding and decoding use different layouts"));
         }
-        if type_name::<T>().starts_with('(') {
+        // A tuple or a collection has no line of its own otherwise.
+        if !type_name::<T>().starts_with("atoll::") {
             self.record(type_name::<T>(), String::new(), &[], 0);
         }
         Ok(())

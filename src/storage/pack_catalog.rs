@@ -17,6 +17,9 @@ use crate::wire::packs::{decode, encode};
 /// 9 MiB and without a clock. Data whose record has been dropped is quarantined.
 const DELETIONS_PER_KEY: usize = 16;
 
+/// The stored location of a packed chunk.
+pub(crate) type IndexEntry = (PackId, Extent);
+
 /// The pack catalog in a store.
 #[derive(Clone, Copy)]
 pub struct PackCatalog<'a>(pub &'a dyn Store);
@@ -95,7 +98,7 @@ impl PackCatalog<'_> {
     pub fn indexed(self, id: PackId, contents: &Contents) -> Result<Contents, ReadError> {
         let mut indexed = Vec::new();
         for entry in contents {
-            if self.get::<(PackId, Extent)>(&keys::chunk(&entry.0))? == Some((id, entry.1)) {
+            if self.get::<IndexEntry>(&keys::chunk(&entry.0))? == Some((id, entry.1)) {
                 indexed.push(*entry);
             }
         }
@@ -160,7 +163,8 @@ impl PackCatalog<'_> {
             set.put(Family::Packs, &keys::contents(pack.id), &encode(contents));
         }
         for (chunk, extent) in contents {
-            set.put(Family::Packs, &keys::chunk(chunk), &encode(&(pack.id, extent)));
+            let entry: IndexEntry = (pack.id, *extent);
+            set.put(Family::Packs, &keys::chunk(chunk), &encode(&entry));
         }
         // The new tier may be too cold for a row that was written in the meantime.
         Ok(contents.clone())

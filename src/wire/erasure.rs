@@ -18,6 +18,9 @@ pub const PENDING_PREFIX: &str = "erasing:";
 /// Key prefix of receipts.
 pub const RECEIPT_PREFIX: &str = "erased:";
 
+/// The value of a register.
+pub type StoredPart = (ErasureId, Part);
+
 /// Returns the key of the register that stores `part`.
 #[must_use]
 pub fn key_of(id: ErasureId, part: &Part) -> Key {

@@ -170,9 +170,16 @@ const MIB: u64 = 1024 * 1024;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for the disk monitor"]
 async fn full_object_disk_is_reported() {
-    let Some(volume) = Volume::mount(96 * MIB) else { return; };
+    let Some(volume) = Volume::mount(96 * MIB) else {
+        return;
+    };
     let tables = format!("[storage]\ndisk_reserve_bytes = {RESERVE}\n");
-    let cluster = Cluster::builder().regions(1).nodes(1).tables(&tables).prepare().await;
+    let cluster = Cluster::builder()
+        .regions(1)
+        .nodes(1)
+        .tables(&tables)
+        .prepare()
+        .await;
     let node = cluster.us();
     let disks = format!("\ndisks = [{{ path = '{}' }}]\nquic = ", volume.path().display());
     node.edit_config(|text| text.replace("\nquic = ", &disks));
@@ -191,21 +198,29 @@ async fn full_object_disk_is_reported() {
 async fn stripe_regains_redundancy_on_mostly_full_disks() {
     let storage = "pack_after_ms = 200\npack_interval_ms = 100\nrepair_after_ms = 500\n";
     let coding = "erasure_coding = '2+1'\n";
-    let Some(region) = SmallRegion::start(3, storage, coding).await else { return; };
+    let Some(region) = SmallRegion::start(3, storage, coding).await else {
+        return;
+    };
     let nodes = region.cluster.nodes();
     region.put(&format!("{}/a", region.bucket)).await.unwrap();
     let wait_for_bytes = async |bytes_min: u64| {
         wait_until("only a complete stripe stores the object", async || {
             let status = nodes[0].call("GET", "/v1/cluster/storage", "").await.json();
             let bytes = |tier: usize| status["tiers"][tier]["physical_bytes"].as_u64();
-            check(bytes(0) == Some(0) && bytes(1) >= Some(bytes_min) && status["degraded_stripes"] == 0, &status)
+            check(
+                bytes(0) == Some(0) && bytes(1) >= Some(bytes_min) && status["degraded_stripes"] == 0,
+                &status,
+            )
         })
         .await;
     };
     wait_for_bytes(1_500_000).await;
     for (node, volume) in nodes.iter().zip(&region.volumes) {
         node.kill();
-        node.edit_config(|text| text.replace(coding, "").replace(&SmallRegion::RESERVE.to_string(), &RESERVE.to_string()));
+        node.edit_config(|text| {
+            text.replace(coding, "")
+                .replace(&SmallRegion::RESERVE.to_string(), &RESERVE.to_string())
+        });
         // The volume is then 73% full.
         volume.fill_leaving(26 * MIB);
     }

@@ -192,7 +192,10 @@ async fn space_of_deleted_objects_is_reported_as_reclaimable() {
     wait_until("the space and the delay are reported", async || {
         let status = node.call("GET", "/v1/cluster/storage", "").await.json();
         let is_positive = |field: &str| status[field].as_u64() > Some(0);
-        check(is_positive("reclaimable_bytes") && is_positive("reclaimable_in_seconds"), &status)
+        check(
+            is_positive("reclaimable_bytes") && is_positive("reclaimable_in_seconds"),
+            &status,
+        )
     })
     .await;
 }

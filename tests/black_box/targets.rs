@@ -292,7 +292,9 @@ async fn corrupt_cold_object_is_found_without_a_read() {
     let cluster = prepare(1).await;
     let node = cluster.us();
     let cold = s3_target(&store, port, "cold");
-    node.edit_config(|text| format!("{text}[region.cold]\n{cold}{FAST_PACKING}scrub_interval_ms = 1000\nread_cache_bytes = 0\n"));
+    node.edit_config(|text| {
+        format!("{text}[region.cold]\n{cold}{FAST_PACKING}scrub_interval_ms = 1000\nread_cache_bytes = 0\n")
+    });
     node.start().await;
     ok(&cluster, "bucket create data");
     put(&cluster, "old");
@@ -347,7 +349,11 @@ async fn lost_chunk_list_does_not_block_the_erasure_of_another_object() {
     join_all(cluster.nodes().iter().map(|node| node.start())).await;
     cluster.converged().await;
 
-    let started = cluster.us().call("POST", "/v1/cluster/erasures?namespace=data&prefix=small", "").await.json();
+    let started = cluster
+        .us()
+        .call("POST", "/v1/cluster/erasures?namespace=data&prefix=small", "")
+        .await
+        .json();
     let path = format!("/v1/cluster/erasures/{}", started["id"].as_str().unwrap());
     wait_until("the erasure completes", async || {
         let erasure = cluster.us().call("GET", &path, "").await.json();
@@ -361,8 +367,15 @@ async fn restore_names_the_settings_that_it_omits() {
     let cluster = start(1, WRITER).await;
     put(&cluster, "old");
     let point = create_point(&cluster);
-    cluster.us().call("PUT", "/v1/data/data", r#"{"quota_bytes": 100000000}"#).await.expect(200);
-    let job = ok(&cluster, &format!("backup restore --bucket data --at {point} --yes --json"));
+    cluster
+        .us()
+        .call("PUT", "/v1/data/data", r#"{"quota_bytes": 100000000}"#)
+        .await
+        .expect(200);
+    let job = ok(
+        &cluster,
+        &format!("backup restore --bucket data --at {point} --yes --json"),
+    );
     assert!(job.contains("are not restored: quota"), "{job}");
 }
 

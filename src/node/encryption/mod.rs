@@ -314,3 +314,15 @@ pub(super) fn render_encryption(page: &mut Page, view: Option<&EncryptionView>) 
             view.map_or(0, |view| view.unencrypted_bytes),
         );
 }
+
+#[cfg(test)]
+mod tests {
+    use super::DataKeyFile;
+
+    #[test]
+    fn golden_bytes_of_a_data_key_file() {
+        let text = r#"{"region":"us","root_key":"a","ciphertext":"b"}"#;
+        let file: DataKeyFile = serde_json::from_str(text).unwrap();
+        assert_eq!(serde_json::to_string(&file).unwrap(), text);
+    }
+}

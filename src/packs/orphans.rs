@@ -17,10 +17,11 @@ use crate::model::pack::{Contents, Pack, PackChange, PackId, ShardState};
 use crate::model::quarantine::{Amount, UnknownKind};
 use crate::model::storage_class::Tier;
 use crate::packs::reader::PackReader;
-use crate::packs::region::{PackRegion, unavailable};
+use crate::packs::region::PackRegion;
 use crate::packs::writer::PackWriter;
 use crate::ports::clock::Clock as _;
 use crate::storage::Quarantine;
+use crate::wire::packs::PackRequest;
 
 /// The region's need for the chunks of an unlisted pack.
 #[derive(Default)]
@@ -90,7 +91,7 @@ impl<'a> Orphans<'a> {
         Duration::from_millis(age_ms) > self.region.options.pack_interval
     }
 
-    /// Returns whether every active stripe is readable, and this node is missing no chunk. Otherwise,
+    /// Returns whether every active stripe is readable, and no node is missing a chunk. Otherwise,
     /// a pack with unknown contents may hold the missing data.
     async fn is_all_data_listed(&self) -> Result<bool, RegionError> {
         let mut after = None;
@@ -108,19 +109,14 @@ impl<'a> Orphans<'a> {
                 }
             }
         }
-        let mut after = None;
-        loop {
-            let missing = self
-                .region
-                .chunks
-                .missing_after(after)
-                .await
-                .map_err(unavailable)?;
-            after = missing.next;
-            if after.is_none() || !missing.ids.is_empty() {
-                return Ok(missing.ids.is_empty());
+        for node in self.region.reachable() {
+            if self.region.is_upgraded(node)
+                && self.region.call::<bool>(node, PackRequest::HasMissingChunks).await?
+            {
+                return Ok(false);
             }
         }
+        Ok(self.region.reaches_all_members())
     }
 
     /// Queries the reachable nodes. Rows on other nodes may need further chunks.

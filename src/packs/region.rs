@@ -44,6 +44,7 @@ use crate::topology::counterparts::Counterparts;
 use crate::topology::feature_levels::FeatureLevels;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
+use crate::topology::peer_node::PeerNode;
 use crate::wire::packs::{PackRequest, Survey};
 use crate::wire::requests::{PeerRequest, decode_response, encode_response};
 
@@ -240,7 +241,19 @@ impl PackRegion {
                 }
                 encode_response(&Ok::<_, RegionError>(total))
             }
+            PackRequest::HasMissingChunks => encode_response(&self.has_missing_chunks().await),
             PackRequest::Report => encode_response(&Ok::<_, RegionError>(self.report())),
+        }
+    }
+
+    async fn has_missing_chunks(&self) -> Result<bool, RegionError> {
+        let mut after = None;
+        loop {
+            let missing = self.chunks.missing_after(after).await.map_err(unavailable)?;
+            after = missing.next;
+            if after.is_none() || !missing.ids.is_empty() {
+                return Ok(!missing.ids.is_empty());
+            }
         }
     }
 
@@ -275,7 +288,18 @@ impl PackRegion {
             == Some(vec![expected]))
     }
 
-    /// Returns whether the feature level permits descriptions and deletion records.
+    /// Returns whether a node can decode the requests of feature level 3, even before finalization.
+    pub(super) fn is_upgraded(&self, node: NodeId) -> bool {
+        let peer = PeerNode { region: self.identity.region, node };
+        let supported = if node == self.identity.node {
+            Some(self.levels.supported)
+        } else {
+            self.levels.release_of(&peer).map(|release| release.supported)
+        };
+        self.describes_packs() || supported >= Some(FeatureLevel::V3)
+    }
+
+    /// Returns whether the catalog accepts the changes of feature level 3.
     pub(crate) fn describes_packs(&self) -> bool {
         self.levels.active() >= FeatureLevel::V3
     }
@@ -361,7 +385,7 @@ impl PackRegion {
     ) -> Result<(), RegionError> {
         let puts = shards.iter().zip(data);
         let puts = puts.map(|(shard, bytes)| {
-            let request = if self.describes_packs() {
+            let request = if self.is_upgraded(shard.node) {
                 PackRequest::PutDescribedShard(*shard, description.clone(), bytes)
             } else {
                 PackRequest::PutShard(*shard, description.tier, bytes)
@@ -428,7 +452,7 @@ impl PackRegion {
     }
 
     async fn evidence_of(&self, node: NodeId, chunks: Vec<ChunkId>) -> Result<Vec<Evidence>, RegionError> {
-        if self.describes_packs() || node == self.identity.node {
+        if self.is_upgraded(node) {
             return self.call(node, PackRequest::Evidence(chunks)).await;
         }
         let survey: Survey = self
@@ -448,11 +472,11 @@ impl PackRegion {
         Ok(survey.demands.iter().map(convert).collect())
     }
 
-    /// Performs an action on all reachable nodes, and combines their reports. Covers only this node
-    /// before feature level 3.
+    /// Performs an action on all reachable nodes, and combines their reports. Skips the nodes
+    /// that run version 1.0.
     pub(crate) async fn quarantine(&self, action: QuarantineAction) -> QuarantineReport {
         let mut nodes = self.reachable();
-        nodes.retain(|node| self.describes_packs() || *node == self.identity.node);
+        nodes.retain(|node| self.is_upgraded(*node));
         let calls = nodes
             .iter()
             .map(|node| self.call(*node, PackRequest::Quarantine(action)));
@@ -482,11 +506,10 @@ impl PackRegion {
         total
     }
 
-    /// Returns the reclaimable space of all reachable nodes, or only of this node before feature
-    /// level 3.
+    /// Returns the reclaimable space of all reachable nodes that have been upgraded from 1.0.
     pub(crate) async fn reclaimable(&self) -> Reclaimable {
         let mut nodes = self.reachable();
-        nodes.retain(|node| self.describes_packs() || *node == self.identity.node);
+        nodes.retain(|node| self.is_upgraded(*node));
         let calls = nodes
             .into_iter()
             .map(|node| self.call::<Reclaimable>(node, PackRequest::Reclaimable));

@@ -60,8 +60,7 @@ async fn scrub(region: Arc<PackRegion>, activity: Activity) -> Result<(), Failur
                 region.shards.read(id, 0..stripe.shard_bytes).await
             {
                 tracing::error!(%error, "found a corrupt shard; rebuilding it from the other shards");
-            } else if region.describes_packs()
-                && region.shards.description(id).await == Ok(None)
+            } else if region.shards.description(id).await == Ok(None)
                 && let Ok(description) = region.description_of(pack, stripe).await
                 && let Err(error) = region.shards.describe(id, description).await
             {

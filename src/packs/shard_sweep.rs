@@ -75,7 +75,7 @@ impl<'a> ShardSweep<'a> {
     async fn maintain(&self, id: ShardId, pack: &Pack) -> Result<(), RegionError> {
         let region = self.orphans.region;
         let Some(stripe) = &pack.stripe else { return Ok(()) };
-        if region.describes_packs() && !region.shards.is_described(id).await.map_err(unavailable)? {
+        if !region.shards.is_described(id).await.map_err(unavailable)? {
             let started = Instant::now();
             let description = region.description_of(pack, stripe).await?;
             let described = region.shards.describe(id, description).await;
@@ -214,7 +214,9 @@ impl<'a> ShardSweep<'a> {
         if self.inventory.is_none() {
             self.inventory = Some(self.list_region(pack.bucket()).await);
         }
-        let mut copies = Vec::new();
+        // Nodes that run version 1.0 are not in the inventory.
+        let mut copies = described.shards.clone();
+        copies.retain(|shard| !self.orphans.region.is_upgraded(shard.node));
         for &(node, id) in self.inventory.as_ref()?.get(&pack)? {
             let original = described.shards.get(usize::from(id.index));
             copies.extend(original.map(|shard| Shard { id, node, ..*shard }));
@@ -236,7 +238,9 @@ impl<'a> ShardSweep<'a> {
 
     async fn list_region(&self, bucket: u8) -> Inventory {
         let region = self.orphans.region;
-        let calls = region.reachable().into_iter().map(|node| async move {
+        let mut nodes = region.reachable();
+        nodes.retain(|node| region.is_upgraded(*node));
+        let calls = nodes.into_iter().map(|node| async move {
             let listed = region
                 .call::<Vec<ShardId>>(node, PackRequest::ListShards(bucket))
                 .await;

@@ -52,8 +52,8 @@ pub enum PackRequest {
     },
     /// Returns a [`StorageReport`](crate::model::storage_report::StorageReport).
     Report,
-    /// Like `PutShard`, but stores the description with the shard. Requires feature level 3, as do
-    /// all later variants.
+    /// Like `PutShard`, but stores the description with the shard. The receiver must support
+    /// feature level 3, as for all later variants.
     PutDescribedShard(Shard, PackDescription, Bytes),
     /// Returns the IDs of the shards in a [bucket](crate::model::pack::PackId::bucket).
     ListShards(u8),
@@ -68,6 +68,8 @@ pub enum PackRequest {
     },
     /// Returns the node's [`Reclaimable`](crate::model::storage_report::Reclaimable) space.
     Reclaimable,
+    /// Returns whether the node's rows reference a chunk that it has yet to fetch.
+    HasMissingChunks,
 }
 
 impl PackRequest {
@@ -88,6 +90,7 @@ impl PackRequest {
             Self::DeleteShard(_)
             | Self::Report
             | Self::Reclaimable
+            | Self::HasMissingChunks
             | Self::ListShards(_)
             | Self::Quarantine(_) => true,
         }

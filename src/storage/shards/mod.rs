@@ -11,6 +11,7 @@ mod memory;
 mod shards_test;
 mod trailer;
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -129,9 +130,14 @@ impl Files {
     ) -> Result<(), StoreError> {
         let mut stored = Vec::with_capacity(bytes.len() + bytes.len() / 512);
         for (number, block) in bytes.chunks(BLOCK_BYTES).enumerate() {
+            let mut block = Cow::Borrowed(block);
+            // Version 1.0 would read the trailer as part of a short block.
+            if description.is_some() && block.len() < BLOCK_BYTES {
+                block.to_mut().resize(BLOCK_BYTES, 0);
+            }
             seal_block(
                 &block_context(id, number),
-                block,
+                &block,
                 self.cipher.as_deref(),
                 &mut stored,
             );
@@ -204,7 +210,7 @@ impl Files {
         trailer::read(&file, id, self.cipher_of(&location))
     }
 
-    /// Derives the size of a shard from the size of its file.
+    /// Derives the size of a shard, including any padding, from the size of its file.
     fn data_bytes(&self, id: ShardId) -> Option<u32> {
         let (location, file) = self.open(id)?;
         let overhead = self

@@ -120,5 +120,9 @@ async fn description_is_added_to_an_old_shard_and_survives_encryption() {
         let stored = fs::read(file(&data, directory)).unwrap();
         let is_readable = String::from_utf8_lossy(&stored).contains("described-node");
         assert_eq!(is_readable, cipher.is_none());
+        // Version 1.0 reads the last block up to its full size or the end of the file.
+        let overhead = cipher.as_ref().map_or(CHECKSUM_BYTES, |_| SEALED_OVERHEAD_BYTES);
+        let last = stored.chunks(BLOCK_BYTES + overhead).nth(3).unwrap();
+        assert!(open_block(&block_context(ID, 3), last, cipher.as_deref(), &mut Vec::new()).is_some());
     }
 }

@@ -1,4 +1,5 @@
-//! The end of a shard file, which describes the shard's pack (feature level 3).
+//! The end of a shard file, which describes the shard's pack. The last block is padded to the
+//! full size, so version 1.0 never reads the trailer.
 //!
 //! ```text
 //! blocks | description | checksum (8) | length (4) | magic (8) | checksum (8)

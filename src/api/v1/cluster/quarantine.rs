@@ -67,10 +67,6 @@ pub(super) async fn purge(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResul
 
 async fn start(api: &ClusterApi, action: QuarantineAction) -> HttpResult {
     let region = &api.node_admin.packs.region;
-    if !region.describes_packs() {
-        let reason = "this operation requires feature level 3: run `atoll upgrade finalize` first";
-        return Err(RegionError::Conflict(reason.to_owned()).into());
-    }
     let quarantine = Quarantine::from(region.quarantine(action).await);
     Ok(responses::json_with_status(StatusCode::ACCEPTED, &quarantine))
 }

@@ -1,13 +1,16 @@
 //! `atoll storage`: tiers, erasure coding and disks.
 
+use std::path::PathBuf;
+
 use clap::Subcommand;
 use indicatif::HumanBytes;
 
 use crate::api::v1::cluster::storage::{RegionStorage, TierBytes};
 use crate::cli::backup::claim_cold_store;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::{quarantine, text};
+use crate::storage::permit_adoption;
 
 /// Subcommands of `storage`.
 #[derive(Debug, Subcommand)]
@@ -23,6 +26,18 @@ pub(crate) enum StorageCommand {
     )]
     Claim {
         /// Take the store from its current owner; data that only that owner uses can then be deleted
+        #[arg(long)]
+        force: bool,
+    },
+    /// Let a node use a replacement disk, or the disk of a lost data directory
+    #[command(
+        after_help = "Run this on the machine that has the disk. The node that lists the disk adopts it within seconds, or when it starts. The data on the disk is kept."
+    )]
+    Adopt {
+        /// The directories of the disks
+        #[arg(value_name = "DIR", required = true)]
+        disks: Vec<PathBuf>,
+        /// Confirm that the data directory to which the object data belongs is lost
         #[arg(long)]
         force: bool,
     },
@@ -44,9 +59,18 @@ pub(crate) async fn run(command: StorageCommand, context: &mut Context) -> Resul
     match command {
         StorageCommand::Status => status(context).await,
         StorageCommand::Claim { force } => claim_cold_store(force, context).await,
+        StorageCommand::Adopt { disks, force } => adopt(&disks, force),
         StorageCommand::Rebuild => quarantine::rebuild(context).await,
         StorageCommand::Purge { force } => quarantine::purge(force, context).await,
     }
+}
+
+fn adopt(disks: &[PathBuf], force: bool) -> Result<Outcome, CliError> {
+    for disk in disks {
+        permit_adoption(disk, force).map_err(|error| CliError::Input(error.to_string()))?;
+        note(&format!("the node that lists {} can now adopt it", disk.display()));
+    }
+    Ok(Outcome::Success)
 }
 
 async fn status(context: &mut Context) -> Result<Outcome, CliError> {

@@ -265,7 +265,7 @@ def disks(sandbox):
     wait_for_stripes(nodes, "2+1")
     check(not list(removed.iterdir()), "the node wrote to the empty mount point")
     check("marker file is missing" in cli(nodes[0], "storage", "status", fails=True), "the failed disk is not reported")
-    (removed / "atoll-disk").touch()
+    cli(nodes[2], "storage", "adopt", str(removed))
     until("the replacement is in use", lambda: state(nodes[2], "disk1") == "healthy")
 
     note("draining a disk and adding another")

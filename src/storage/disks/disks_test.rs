@@ -47,7 +47,7 @@ async fn empty_mount_point_is_not_used_until_it_is_adopted() {
         assert!((0..20).all(|key| disks.select(Tier::Hot, 1, key).unwrap().path != path));
     }
     assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
-    fs::write(path.join("atoll-disk"), "").unwrap();
+    permit_adoption(&path, false).unwrap();
     disks.check().await;
     assert_eq!(states(&disks), [DiskState::Healthy; 2]);
 }
@@ -119,19 +119,26 @@ fn empty_data_directory_adopts_only_the_readable_disks_of_its_node() {
         let disks = Disks::new(data.path(), 0).owned_by(owner);
         disks
             .configure(&configured(&[disk.path().to_str().unwrap()]))
+            .map(|()| disks.all().pop().unwrap().status.lock().locked.clone())
             .map_err(|error| error.to_string())
     };
-    start("n1", "key", true).unwrap();
+    let running = start("n1", "key", true).unwrap();
+    let marker = fs::read(disk.path().join("atoll-disk")).unwrap();
+    assert!(start("n1", "key", true).unwrap_err().contains("a running node"));
+    assert!(permit_adoption(disk.path(), true).is_err());
+    assert_eq!(fs::read(disk.path().join("atoll-disk")).unwrap(), marker);
+    drop(running);
     fs::create_dir_all(disk.path().join("shards/00/shard")).unwrap();
-    assert!(start("n2", "key", true).unwrap_err().contains("truncate -s 0"));
-    assert!(start("n1", "key", false).unwrap_err().contains("truncate -s 0"));
+    assert!(start("n2", "key", true).unwrap_err().contains("storage adopt"));
+    assert!(start("n1", "key", false).unwrap_err().contains("storage adopt"));
     assert!(
         start("n1", "other", true)
             .unwrap_err()
             .contains("another data key")
     );
     start("n1", "key", true).unwrap();
-    fs::write(disk.path().join("atoll-disk"), "").unwrap();
+    assert!(permit_adoption(disk.path(), false).is_err());
+    permit_adoption(disk.path(), true).unwrap();
     start("n2", "key", true).unwrap();
 }
 

@@ -7,7 +7,7 @@
 //! node that has lost its data directory can thus adopt and read its disks (decision 0096).
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -50,10 +50,42 @@ fn owner_line(disk: &Path, line: usize) -> Option<String> {
 /// Returns the advice for a disk that is not adopted automatically.
 fn adoption_advice(disk: &Path) -> String {
     format!(
-        "check the path and --data. If that data directory is lost, run `truncate -s 0 {}` to adopt \
-         the disk with its data. Do not empty the disk, because it may have the only copy of objects",
-        disk.join(MARKER_FILE).display()
+        "check the path and --data. If that data directory is lost, run `atoll storage adopt --force {}` \
+         on this machine. Do not empty the disk, because it may have the only copy of objects",
+        disk.display()
     )
+}
+
+/// Locks a disk against other processes. Returns `None` if the directory is unreadable, or if its
+/// file system has no locks.
+pub(super) fn lock(disk: &Path) -> Result<Option<File>, String> {
+    let Ok(directory) = File::open(disk) else {
+        return Ok(None);
+    };
+    match directory.try_lock() {
+        Ok(()) => Ok(Some(directory)),
+        Err(TryLockError::Error(_)) => Ok(None),
+        Err(TryLockError::WouldBlock) => {
+            Err("a running node is using it: check the path, or stop that node first".to_owned())
+        }
+    }
+}
+
+/// Lets the next node that lists `disk` adopt the disk with its data.
+///
+/// # Errors
+/// Fails if a node is using the disk, or if the disk has object data and `is_forced` is not set.
+pub fn permit_adoption(disk: &Path, is_forced: bool) -> Result<(), DiskError> {
+    let unusable = |reason: String| DiskError::Unusable { path: disk.to_owned(), reason };
+    let _lock = lock(disk).map_err(unusable)?;
+    if !is_forced && has_object_data(disk) {
+        let node = owner_line(disk, 0).unwrap_or_else(|| "an unknown node".to_owned());
+        return Err(unusable(format!(
+            "it has object data of {node}: pass --force if that node's data directory is lost"
+        )));
+    }
+    write_atomically(disk, MARKER_FILE, &[])
+        .map_err(|error| unusable(format!("cannot write its marker file: {error}")))
 }
 
 /// Error for a list of disks that a node cannot use.
@@ -89,6 +121,10 @@ pub(super) struct Marker {
 }
 
 impl Marker {
+    pub(super) fn is_of_running_node(&self) -> bool {
+        self.node.is_some()
+    }
+
     /// Returns the reason why `disk` does not have this marker, with advice.
     pub(super) fn verify(&self, disk: &Path) -> Result<(), String> {
         let file = disk.join(MARKER_FILE);
@@ -105,15 +141,15 @@ impl Marker {
                 Err(format!("cannot read {}: {error}", file.display()))
             }
             _ => Err(format!(
-                "its marker file is missing: mount the volume, or run `touch {}` to use the \
-                 directory as a replacement",
-                file.display()
+                "its marker file is missing: mount the volume, or run `atoll storage adopt {}` \
+                 on this machine to use the directory as a replacement",
+                disk.display()
             )),
         }
     }
 
-    /// Like [`Self::verify`], but initializes a replacement disk. A disk is a replacement if an
-    /// operator has created an empty marker, or if a volume without data is mounted in its place.
+    /// Like [`Self::verify`], but initializes a replacement disk. A disk is a replacement if its
+    /// marker is [empty](permit_adoption), or if a volume without data is mounted in its place.
     pub(super) fn verify_or_adopt(&self, disk: &Path) -> Result<(), String> {
         let Err(reason) = self.verify(disk) else {
             return Ok(());

@@ -8,7 +8,8 @@ pub(crate) mod marker;
 #[cfg(test)]
 pub(super) mod disks_test;
 
-use std::fs;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-pub use self::marker::{DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner};
+pub use self::marker::{DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner, permit_adoption};
 use self::marker::{Marker, Registry};
 use crate::config::DiskConfig;
 use crate::model::limits;
@@ -69,6 +70,8 @@ struct Status {
     failure: Option<String>,
     /// The last write error, until a test write succeeds.
     write_error: Option<String>,
+    /// The locked directory. Released after a failure, so that the volume can be unmounted.
+    locked: Option<Arc<File>>,
 }
 
 /// A directory for object data, normally the root of a file system.
@@ -171,6 +174,23 @@ impl Disk {
         }
     }
 
+    /// Returns whether `path` is the directory that this disk has locked.
+    fn has_locked(&self, path: &Path) -> bool {
+        let identify = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
+        let locked = self.status.lock().locked.clone();
+        let locked = locked.and_then(|directory| directory.metadata().ok()).map(identify);
+        locked.is_some() && locked == fs::metadata(path).ok().map(identify)
+    }
+
+    /// Locks the directory, which changes when a volume is mounted.
+    fn lock_directory(&self, expected: &Marker) -> Result<(), String> {
+        if expected.is_of_running_node() && !self.has_locked(&self.path) {
+            let directory = marker::lock(&self.path)?;
+            self.status.lock().locked = directory.map(Arc::new);
+        }
+        Ok(())
+    }
+
     /// Updates the status. Blocks on disk I/O.
     fn check(&self) {
         let Some(mut checks) = self.checks.try_lock() else {
@@ -178,8 +198,7 @@ impl Disk {
         };
         *checks += 1;
         if let Some(marker) = &self.marker {
-            let verified = marker
-                .verify_or_adopt(&self.path)
+            let verified = self.lock_directory(marker).and_then(|()| marker.verify_or_adopt(&self.path))
                 .and_then(|()| marker.check_key(&self.path));
             self.set_failure(verified.err());
             if self.is_readable()
@@ -196,6 +215,9 @@ impl Disk {
                     Err(error) => drop(self.on_write_error(&error)),
                 }
             }
+        }
+        if !self.is_readable() || self.is_read_only() {
+            self.status.lock().locked = None;
         }
         // A disk whose space cannot be measured keeps its last reading.
         let _ = self.measure();
@@ -311,6 +333,12 @@ impl Disks {
     pub fn configure(&self, configured: &[DiskConfig]) -> Result<(), DiskError> {
         let previous = self.all();
         let data = &previous[0];
+        // The update would take over the markers of another process.
+        for path in configured.iter().map(|disk| data.path.join(&disk.path)) {
+            if !previous.iter().any(|disk| disk.has_locked(&path)) {
+                marker::lock(&path).map_err(|reason| DiskError::Unusable { path, reason })?;
+            }
+        }
         let markers = Registry::load(&data.path)?.update(configured, self.owner.clone())?;
         let mut disks = vec![Arc::clone(data)];
         for (config, (path, marker)) in configured.iter().zip(markers) {
@@ -322,17 +350,18 @@ impl Disks {
             disks.push(disk);
         }
         data.status.lock().is_draining = !configured.is_empty();
-        disks.iter().for_each(|disk| disk.check());
         for removed in previous
             .iter()
             .filter(|old| !disks.iter().any(|disk| Arc::ptr_eq(disk, old)))
         {
             let mut status = removed.status.lock();
             status.failure = Some("the disk was removed from the configuration".to_owned());
+            status.locked = None;
             if !status.is_empty {
                 tracing::warn!(disk = %removed.path.display(), "a disk was removed before it was drained; its data is rebuilt from other nodes");
             }
         }
+        disks.iter().for_each(|disk| disk.check());
         *self.disks.write() = disks;
         Ok(())
     }

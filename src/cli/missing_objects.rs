@@ -10,22 +10,26 @@ use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::pages::Pages;
 use crate::cli::text;
+use crate::objects::ScanDepth;
 
 /// Client-side timeout for one page. A page contains at least one object, which can have millions
 /// of chunks.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for a page whose data is read, which can amount to terabytes.
+const READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Prints one line or JSON object per affected version, and a summary on stderr.
-pub(super) async fn run(context: &mut Context) -> Result<Outcome, CliError> {
+pub(super) async fn run(depth: ScanDepth, context: &mut Context) -> Result<Outcome, CliError> {
     let endpoint = context.connection.nodes().swap_remove(0);
-    let client = Client::with_timeout(endpoint, &context.connection.options, PAGE_TIMEOUT)?;
-    let mut is_complete = check(&client, context).await?;
+    let timeout = match depth { ScanDepth::Locate => PAGE_TIMEOUT, ScanDepth::Read => READ_TIMEOUT };
+    let client = Client::with_timeout(endpoint, &context.connection.options, timeout)?;
+    let mut is_complete = check(&client, depth, context).await?;
     if context.connection.options.placement.is_none() {
         for placement in client.placements().await?.1.placements {
             let (name, region) = (placement.name, client.nodes().await?.1.region);
             if placement.state(&region) == Some("active") {
                 note(&format!("placement {name}:"));
-                is_complete &= check(&client.in_placement(Some(name)), context).await?;
+                is_complete &= check(&client.in_placement(Some(name)), depth, context).await?;
             } else {
                 note(&format!(
                     "skipped placement {name}: run this command in one of its regions"
@@ -37,19 +41,16 @@ pub(super) async fn run(context: &mut Context) -> Result<Outcome, CliError> {
 }
 
 /// Checks the objects of one engine, and returns whether all their data exists.
-async fn check(client: &Client, context: &mut Context) -> Result<bool, CliError> {
+async fn check(client: &Client, depth: ScanDepth, context: &mut Context) -> Result<bool, CliError> {
     let bar = ProgressBar::new_spinner();
     if let Ok(style) = ProgressStyle::with_template("{spinner} {human_pos} versions checked, {elapsed}") {
         bar.set_style(style);
     }
     let (mut pages, mut checked, mut lost, mut unknown) = (Pages::new(None, None), 0, 0, 0);
     while let Some(query) = pages.query() {
-        let page = client.missing_objects(query.after).await?;
+        let page = client.missing_objects(query.after, depth).await?;
         for object in &page.objects {
-            match object.unreachable.is_empty() {
-                true => lost += 1,
-                false => unknown += 1,
-            }
+            if object.state == "lost" { lost += 1; } else { unknown += 1; }
             bar.suspend(|| {
                 context.show(object, &describe(object))?;
                 context.output.flush()
@@ -80,6 +81,7 @@ pub(super) fn name(bucket: &str, key: &str, version: &str) -> String {
 fn describe(object: &MissingVersion) -> String {
     let name = name(&object.bucket, &object.key, &object.version);
     match object.unreachable.as_slice() {
+        [] if object.state == "unreadable" => format!("unknown  {name}: the data exists, but a read failed"),
         [] => format!("LOST     {name}"),
         nodes => format!("unknown  {name}: cannot reach {}", nodes.join(", ")),
     }

@@ -9,12 +9,13 @@ use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::{missing_objects, text};
+use crate::objects::ScanDepth;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of scans that may fail, for example during the election that follows a restart.
 const FAILED_SCANS_MAX: u32 = 3;
 
-/// Scans until nothing more is adopted, and then locates the data of every object.
+/// Scans until nothing more is adopted, and then reads the data of every object.
 pub(super) async fn rebuild(context: &mut Context) -> Result<Outcome, CliError> {
     let client = context.connection.client()?;
     let mut failures = 0;
@@ -29,8 +30,8 @@ pub(super) async fn rebuild(context: &mut Context) -> Result<Outcome, CliError> 
         }
     };
     let is_complete = show(&quarantine, context)?;
-    let verified = Box::pin(missing_objects::run(context)).await?;
-    note("the data was located but not read; reads and the background scrub detect corruption");
+    note("reading all objects; the catalog stays rebuilt if you interrupt this check");
+    let verified = Box::pin(missing_objects::run(ScanDepth::Read, context)).await?;
     Ok(if is_complete {
         verified
     } else {

@@ -43,7 +43,7 @@ pub(crate) enum StorageCommand {
     },
     /// Rebuild a region's pack catalog from its disks and its cold store, and list missing objects
     #[command(
-        after_help = "Covers the region of the --endpoint node, including its placements. Safe to run at any time. Start all nodes first. The exit code is 0 if the data of every object exists. The data itself is not read."
+        after_help = "Covers the region of the --endpoint node, including its placements. Safe to run at any time. Start all nodes first. The exit code is 0 if every object was read and matches its hashes. This downloads all cold data."
     )]
     Rebuild,
     /// Delete a region's quarantined data before its week has passed

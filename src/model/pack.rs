@@ -253,6 +253,9 @@ pub enum PackChange {
         revision: u32,
         released: Vec<ChunkId>,
     },
+    /// Removes keys whose values are corrupt on some node, and recomputes the totals. The change is
+    /// unconditional, so that all replicas are equal afterward. Requires feature level 3.
+    Discard { catalog: PackId, keys: Vec<Vec<u8>> },
 }
 
 impl PackChange {
@@ -271,6 +274,7 @@ impl PackChange {
     pub fn is_valid(&self) -> bool {
         let (pack, contents) = match self {
             Self::Put(pack, contents) => (pack, contents),
+            Self::Discard { keys, .. } => return keys.len() <= limits::CHUNK_PAGE_MAX,
             Self::Delete { released, .. } | Self::Destroy { released, .. } => {
                 return released.len() <= limits::PACK_CHUNKS_MAX;
             }

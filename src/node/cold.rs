@@ -37,8 +37,7 @@ pub(super) async fn validate(
 ) -> Result<(), StartError> {
     let Some(config) = &cluster.region(&options.region)?.cold else {
         for (_, store) in stores {
-            if PackCatalog(store.as_ref())
-                .totals()?
+            if unless_corrupt(PackCatalog(store.as_ref()).totals())?
                 .is_some_and(|totals| totals.cold_packs > 0)
             {
                 return Err(StartError::ColdTierInUse);
@@ -58,7 +57,7 @@ pub(super) async fn validate(
         let mut samples = Vec::new();
         for (copy, store) in stores {
             let tier = copy.map_or_else(|| tier.clone(), |copy| tier.for_placement(copy));
-            samples.extend(sample(&tier, store.as_ref())?);
+            samples.extend(unless_corrupt(sample(&tier, store.as_ref()))?);
         }
         let checked = timeout(CHECK_TIMEOUT, check(&tier, options.node, samples)).await;
         checked
@@ -83,6 +82,14 @@ pub(super) async fn attach(
     let store = Arc::new(OwnedColdStore::new(store));
     ports.cold = Some(ColdTier::new(Arc::<OwnedColdStore>::clone(&store)));
     Ok(Some(store))
+}
+
+/// Ignores a corrupt entry of the catalog, which only a running node can rebuild.
+fn unless_corrupt<T>(read: Result<Option<T>, ReadError>) -> Result<Option<T>, ReadError> {
+    match read {
+        Err(ReadError::Decode(_)) => Ok(None),
+        read => read,
+    }
 }
 
 /// The path of a cold pack, and the range of one of its chunks.

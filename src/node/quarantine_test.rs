@@ -1,5 +1,6 @@
 //! Tests of the quarantine and of the recovery of the pack catalog (decision 0096).
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::node::test_cluster::{ClusterNode, TestCluster, until};
 use crate::ports::cold::{ColdStore as _, ColdTier};
 use crate::ports::shards::ShardStore as _;
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
-use crate::storage::{MemoryCold, MemoryShards};
+use crate::storage::{MemoryCold, MemoryShards, partition};
+use crate::wire::keys::row::KeyRange;
 
 const CLASSES: [&str; 2] = ["STANDARD_IA", "GLACIER_IR"];
 const TIERS: [Tier; 2] = [Tier::Warm, Tier::Cold];
@@ -98,6 +100,38 @@ async fn catalog_is_rebuilt_from_packs_that_were_written_without_descriptions() 
     }
     settle(nodes, &TIERS).await;
     cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn corrupt_or_missing_catalog_entries_are_rebuilt_and_delete_nothing() {
+    let nodes = start_node(&Arc::default()).await;
+    let node = &nodes[0];
+    fill(&nodes).await;
+    // The tags of the index, the contents, the records and the totals.
+    for tag in 1..=4 {
+        for is_corrupt in [false, true] {
+            let mut set = WriteSet::new();
+            let range = KeyRange::from_prefix(vec![tag]);
+            partition::scan(&*node.disk.store, Family::Packs, &range, |key, _| {
+                if is_corrupt {
+                    set.put(Family::Packs, key, b"corrupt");
+                } else {
+                    set.delete(Family::Packs, key);
+                }
+                Ok(ControlFlow::Continue(()))
+            })
+            .unwrap();
+            node.disk.store.write(&[set], Durability::Synced).unwrap();
+            sleep(DAY / 2).await;
+            // The command also repeats a scan that has changed the catalog.
+            node.request("POST /v1/cluster/storage/rebuild", &[], "").await.expect(202);
+            sleep(DAY / 4).await;
+            scan(node, "rebuild").await;
+            for class in CLASSES {
+                assert!(is_readable(node, class).await, "{class}, {tag}, {is_corrupt}");
+            }
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,8 +1,8 @@
 //! Finds the object versions whose data is on no node of any region, for `atoll verify`.
 //!
 //! The scan lists the versions of each bucket in this region, and looks up their chunks in the
-//! index of this node, then of this region, then of each other region. It reads no object data
-//! except manifests, so a corrupt chunk counts as present until a scrub has found it.
+//! index of this node, then of this region, then of each other region. Unless it reads the data,
+//! a corrupt chunk counts as present until a scrub has found it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -39,7 +39,15 @@ pub(crate) struct ScanPosition {
     entry: Option<ObjectPosition>,
 }
 
-/// An object version with at least one chunk that no responding node has.
+/// The extent to which a scan checks each version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ScanDepth {
+    Locate,
+    /// Also reads every chunk, and checks it against its hash.
+    Read,
+}
+
+/// An object version with at least one chunk that no responding node can supply.
 #[derive(Debug)]
 pub(crate) struct MissingObject {
     pub(crate) bucket: Namespace,
@@ -49,6 +57,8 @@ pub(crate) struct MissingObject {
     pub(crate) is_current: bool,
     /// Nodes that did not respond and may have the data. If there are none, the data is lost.
     pub(crate) unreachable: BTreeSet<NodeId>,
+    /// Whether all chunks seem to exist, although a read has failed.
+    pub(crate) is_located: bool,
 }
 
 /// The result of checking one page of versions.
@@ -70,6 +80,7 @@ impl MissingObjects {
         &self,
         after: Option<ScanPosition>,
         limit: usize,
+        depth: ScanDepth,
         admission: &Admission,
     ) -> Result<ScannedPage, RegionError> {
         let deadline = Instant::now() + PAGE_DURATION;
@@ -81,7 +92,7 @@ impl MissingObjects {
         for entries in listing.entries.chunks(CONCURRENT_VERSIONS_MAX) {
             let checks: Vec<_> = entries
                 .iter()
-                .map(|entry| self.check(&bucket, entry, admission))
+                .map(|entry| self.check(&bucket, entry, depth, admission))
                 .collect();
             for missing in join_all(checks).await {
                 page.missing.extend(missing?);
@@ -157,6 +168,7 @@ impl MissingObjects {
         &self,
         bucket: &Namespace,
         entry: &ObjectEntry,
+        depth: ScanDepth,
         admission: &Admission,
     ) -> Result<Option<MissingObject>, RegionError> {
         let ListedObject::Version { summary, is_current } = &entry.item else {
@@ -177,6 +189,10 @@ impl MissingObjects {
             QueryResult::Object(None) => return Ok(None),
             _ => return Err(RegionError::unexpected()),
         };
+        // A failed read marks the corrupt copies, which the search below then excludes.
+        if depth == ScanDepth::Read && Box::pin(self.0.read_back(bucket, &key, &view.version)).await.is_ok() {
+            return Ok(None);
+        }
         let mut unreachable = self.find_missing(&view.version.chunks()).await?;
         if let ObjectBytes::Manifests(manifests) = &view.version.bytes {
             let partition = partition_of(bucket, &key, self.0.identity.partitions);
@@ -189,13 +205,17 @@ impl MissingObjects {
                 unreachable = self.find_missing(&listed).await?;
             }
         }
-        Ok(unreachable.map(|unreachable| MissingObject {
+        if depth == ScanDepth::Locate && unreachable.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(MissingObject {
             bucket: bucket.clone(),
             key,
             version: view.id,
             size: view.version.size,
             is_current: *is_current,
-            unreachable,
+            is_located: unreachable.is_none(),
+            unreachable: unreachable.unwrap_or_default(),
         }))
     }
 

@@ -36,7 +36,7 @@ pub(crate) use expirer::Expirer;
 pub(crate) use frames::Sealer;
 pub(crate) use garbage::GarbageCollector;
 pub(crate) use lifecycle::Lifecycle;
-pub(crate) use missing::{MissingObject, MissingObjects, ScanPosition};
+pub(crate) use missing::{MissingObject, MissingObjects, ScanDepth, ScanPosition};
 pub(crate) use orphaned_uploads::OrphanedUploads;
 pub(crate) use pull::ChunkPuller;
 pub(crate) use records::RecordExecutor;

@@ -18,6 +18,7 @@ use crate::model::pack::{Contents, Extent, Pack, PackChange, PackId, PackState, 
 use crate::model::quarantine::{Amount, Release, UnknownKind};
 use crate::model::storage_class::{Demand, Tier};
 use crate::model::storage_report::{Reclaimable, StorageReport, TierUsage, is_low_on_space};
+use crate::packs::catalog_repair::{Entries, check_pack};
 use crate::packs::layout::RegionLayout;
 use crate::packs::orphans::Orphans;
 use crate::packs::region::{PackRegion, TIMEOUT, unavailable};
@@ -278,6 +279,16 @@ impl Compactor {
     /// Deletes a retired or abandoned pack unless a node depends on it. Returns whether it did.
     async fn delete(&self, pack: &Pack) -> Result<bool, RegionError> {
         let (region, reader) = (&self.writer.region, &self.writer.reader);
+        match Box::pin(check_pack(&Orphans::new(&self.writer, None), pack)).await? {
+            Entries::Intact => {}
+            Entries::Reindexed => return Ok(false),
+            Entries::Unusable => {
+                return Err(RegionError::unavailable(format!(
+                    "the catalog entries of pack {} are incomplete: run `atoll storage rebuild`",
+                    pack.id
+                )));
+            }
+        }
         let released: Vec<ChunkId> = self
             .contents(pack.id)
             .await?

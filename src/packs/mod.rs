@@ -12,6 +12,7 @@
 //! - `repairer` rebuilds and rebalances shards, and `inspector` reports their redundancy.
 //! - `sweeper` runs `shard_sweep` and `cold_sweep`, which find the data that the catalog does not
 //!   list. `orphans` adopts, quarantines or deletes that data.
+//! - `catalog_repair` handles corrupt and missing entries of the catalog.
 //! - `scrubber` verifies stored data.
 //!
 //! Each pack has a *custodian*, the node that compacts and repairs it. Nodes can briefly disagree
@@ -25,6 +26,7 @@
 //! 3. A shard or cold object is deleted only after its deletion or replacement was committed.
 //!    Data that is merely missing from the catalog is quarantined (decision 0096).
 
+mod catalog_repair;
 mod codec;
 mod cold_scrubber;
 mod cold_sweep;

@@ -274,18 +274,22 @@ impl PackRegion {
         let (id, expected) = match &change {
             PackChange::Put(pack, _) => (pack.id, Some(pack.clone())),
             PackChange::Delete { id, .. } | PackChange::Destroy { id, .. } => (*id, None),
+            PackChange::Discard { .. } => return self.submit(change).await.map(|()| true),
         };
+        self.submit(change).await?;
+        let stored = self.catalog(move |catalog| catalog.packs_if_complete(&[id])).await?;
+        Ok(stored == Some(vec![expected]))
+    }
+
+    /// Sends a change to the leader, and waits until this node has applied it.
+    async fn submit(&self, change: PackChange) -> Result<(), RegionError> {
         let leader = match &self.raft {
             Some(raft) => timeout(TIMEOUT, raft.router.leader_of(SYSTEM_PARTITION)).await,
             None => Ok(Ok(self.identity.node)),
         };
         let leader = leader.map_err(|_| RegionError::NotLeader { leader: None })??;
         self.call::<()>(leader, PackRequest::Commit(change)).await?;
-        self.catch_up().await?;
-        Ok(self
-            .catalog(move |catalog| catalog.packs_if_complete(&[id]))
-            .await?
-            == Some(vec![expected]))
+        self.catch_up().await
     }
 
     /// Returns whether a node can decode the requests of feature level 3, even before finalization.

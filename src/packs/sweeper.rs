@@ -19,7 +19,7 @@ use crate::packs::region::{PackRegion, unavailable};
 use crate::packs::shard_sweep::ShardSweep;
 use crate::packs::sweep_state::{Sweep, Ticket};
 use crate::packs::writer::PackWriter;
-use crate::packs::{IDLE_THROTTLE, next_scan};
+use crate::packs::{IDLE_THROTTLE, catalog_repair, next_scan};
 use crate::ports::clock::Clock as _;
 use crate::ports::store::{Durability, commit};
 use crate::storage::chunk_demand::expired_accesses;
@@ -159,7 +159,16 @@ async fn expire_accesses(region: &PackRegion) -> Result<(), RegionError> {
 struct ShardSweeper(Arc<PackWriter>);
 
 impl ShardSweeper {
-    async fn sweep(&self) -> Result<(), RegionError> {
+    async fn sweep(&self, ticket: &Ticket) -> Result<(), RegionError> {
+        let region = &self.0.region;
+        let mut repaired = Ok(());
+        if ticket.is_requested && region.is_member() {
+            repaired = Box::pin(catalog_repair::run(&Orphans::new(&self.0, None))).await;
+        }
+        repaired.and(self.compare().await)
+    }
+
+    async fn compare(&self) -> Result<(), RegionError> {
         let region = &self.0.region;
         update_records(region).await?;
         if region.is_member() {
@@ -175,7 +184,7 @@ impl Worker for ShardSweeper {
         let started = Instant::now();
         let adopted = region.stats.sweeps.report().adopted;
         let ticket = start_scan(region, Sweep::Shards);
-        finish_scan(region, &ticket, Box::pin(self.sweep()).await)?;
+        finish_scan(region, &ticket, Box::pin(self.sweep(&ticket)).await)?;
         let report = region.stats.sweeps.report();
         let may_be_needed =
             report.amount(UnknownKind::Shards).count > 0 && Orphans::new(&self.0, None).is_data_missing();

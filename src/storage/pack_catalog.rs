@@ -10,6 +10,7 @@ use crate::model::limits;
 use crate::model::pack::{CatalogTotals, Contents, Extent, Pack, PackChange, PackId};
 use crate::ports::store::{Family, Store, WriteSet};
 use crate::storage::partition::{ReadError, read_value, scan};
+use crate::wire::keys::row::KeyRange;
 use crate::wire::keys::{chunks, packs as keys};
 use crate::wire::packs::{decode, encode};
 
@@ -113,10 +114,52 @@ impl PackCatalog<'_> {
         Ok(self.pack(id)?.map(|pack| (pack, extent)))
     }
 
+    /// Returns the chunks in `contents` that the index assigns to no listed pack.
+    pub fn unlocated(self, contents: &Contents) -> Result<Contents, ReadError> {
+        let mut unlocated = Vec::new();
+        for entry in contents {
+            if self.locate(&entry.0)?.is_none() {
+                unlocated.push(*entry);
+            }
+        }
+        Ok(unlocated)
+    }
+
+    /// Returns up to [`limits::CHUNK_PAGE_MAX`] keys in `range` whose values cannot be decoded.
+    pub fn corrupt_keys(self, range: &KeyRange) -> Result<Vec<Vec<u8>>, ReadError> {
+        let mut corrupt = Vec::new();
+        scan(self.0, Family::Packs, range, |key, value| {
+            if keys::is_corrupt(key, value) {
+                corrupt.push(key.to_vec());
+            }
+            Ok(continue_if(corrupt.len() < limits::CHUNK_PAGE_MAX))
+        })?;
+        Ok(corrupt)
+    }
+
+    fn discard(self, id: PackId, discarded: &[Vec<u8>], set: &mut WriteSet) -> Result<(), ReadError> {
+        let discarded: BTreeSet<&[u8]> = discarded.iter().map(Vec::as_slice).collect();
+        let mut totals = CatalogTotals { id, cold_packs: 0, shards: [].into() };
+        scan(self.0, Family::Packs, &keys::packs_after(None), |key, value| {
+            if !discarded.contains(key) && let Ok(pack) = decode::<Pack>(value) {
+                totals.count(&pack, 1);
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        for key in discarded {
+            set.delete(Family::Packs, key);
+        }
+        set.put(Family::Packs, &keys::TOTALS, &encode(&totals));
+        Ok(())
+    }
+
     /// Adds the writes of a change to `set`, unless its condition fails. Returns the chunks whose
     /// replicas may have become necessary.
     pub(super) fn apply(self, change: &PackChange, set: &mut WriteSet) -> Result<Vec<ChunkId>, ReadError> {
         let (id, expected, after) = match change {
+            PackChange::Discard { catalog, keys } => {
+                return self.discard(*catalog, keys, set).map(|()| Vec::new());
+            }
             PackChange::Put(pack, _) => (pack.id, pack.revision.wrapping_sub(1), Some(pack)),
             PackChange::Delete { id, revision, .. } | PackChange::Destroy { id, revision, .. } => {
                 (*id, *revision, None)
@@ -127,6 +170,7 @@ impl PackCatalog<'_> {
             return Ok(Vec::new());
         }
         let affected = match change {
+            PackChange::Discard { .. } => Vec::new(),
             PackChange::Put(pack, contents) => self.put(pack, contents, set)?,
             PackChange::Delete { released, .. } | PackChange::Destroy { released, .. } => {
                 match self.delete(id, released, set)? {

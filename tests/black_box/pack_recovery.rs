@@ -158,6 +158,19 @@ async fn one_command_rebuilds_a_catalog_that_was_destroyed_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts a three-node region"]
+async fn rebuild_fails_if_the_shards_exist_but_are_corrupt() {
+    let cluster = start(TABLES).await;
+    for file in files(&cluster, "shards") {
+        let mut bytes = fs::read(&file).unwrap();
+        bytes[100] ^= 1;
+        fs::write(file, bytes).unwrap();
+    }
+    let output = run(&cluster, &["storage", "rebuild"]).expect(1);
+    assert!(output.stdout.contains("bucket photos"), "{}", output.stdout);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "restarts a region twice, and waits for its packs to be rewritten"]
 async fn old_objects_survive_the_restore_of_a_majority_of_the_data_directories() {
     let cluster = start(TABLES).await;

@@ -14,6 +14,7 @@ use crate::api::v1::cluster::durability::{RegionDurability, SafetyVerdict};
 use crate::api::v1::cluster::encryption::NodeEncryption;
 use crate::api::v1::cluster::keys::AccessKeys;
 use crate::api::v1::cluster::missing_objects::MissingObjectPage;
+use crate::objects::ScanDepth;
 use crate::api::v1::cluster::nodes::Nodes;
 use crate::api::v1::cluster::quarantine::Quarantine;
 use crate::api::v1::cluster::recovery::Recovery;
@@ -284,8 +285,9 @@ impl Client {
     pub(crate) async fn missing_objects(
         &self,
         after: Option<&str>,
+        depth: ScanDepth,
     ) -> Result<MissingObjectPage, ClientError> {
-        let path = RequestPath::new("/v1/cluster/missing-objects").query_optional("after", after);
+        let path = RequestPath::new("/v1/cluster/missing-objects").query_optional("after", after).query_optional("read", (depth == ScanDepth::Read).then_some("true"));
         let (_, page) = self
             .request_json(Method::GET, path, "check the data of objects")
             .await?;

@@ -21,6 +21,7 @@ use crate::model::placement::CopyId;
 use crate::model::record::RowId;
 use crate::node::verify::{VerifyReport, placement_copies, verify};
 use crate::node::{init_telemetry, load_cipher};
+use crate::objects::ScanDepth;
 use crate::storage::{Cipher, is_encrypted, permissions};
 
 /// Arguments of `atoll verify`.
@@ -82,7 +83,7 @@ impl VerifyArgs {
     pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
         let Some(data) = &self.data else {
             return client_command::run(connection, async |context| {
-                Box::pin(missing_objects::run(context)).await
+                Box::pin(missing_objects::run(ScanDepth::Locate, context)).await
             });
         };
         permissions::create_private_files();

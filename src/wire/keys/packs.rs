@@ -1,6 +1,8 @@
 //! Keys of the pack catalog.
 
-use crate::model::pack::PackId;
+use crate::model::pack::{CatalogTotals, Contents, Extent, Pack, PackId};
+use crate::wire::keys::chunks::CHUNK_TAG;
+use crate::wire::packs::decode;
 use crate::wire::keys::row::KeyRange;
 
 /// The chunk index has the same key layout as the index of replicas.
@@ -51,5 +53,17 @@ pub fn full_range() -> KeyRange {
     KeyRange {
         from: vec![0],
         to: vec![u8::MAX],
+    }
+}
+
+/// Returns whether `value` cannot be decoded as the type that belongs to `key`.
+#[must_use]
+pub fn is_corrupt(key: &[u8], value: &[u8]) -> bool {
+    match key.first().copied() {
+        Some(DELETIONS_TAG) => decode::<Vec<PackId>>(value).is_err(),
+        Some(CHUNK_TAG) => decode::<(PackId, Extent)>(value).is_err(),
+        Some(CONTENTS_TAG) => decode::<Contents>(value).is_err(),
+        Some(PACK_TAG) => decode::<Pack>(value).is_err(),
+        _ => key == TOTALS && decode::<CatalogTotals>(value).is_err(),
     }
 }

@@ -10,7 +10,7 @@ use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
 use crate::api::state::ClusterApi;
 use crate::model::limits;
-use crate::objects::{MissingObject, ScanPosition};
+use crate::objects::{MissingObject, ScanDepth, ScanPosition};
 
 /// The result of checking a page of object versions.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -36,7 +36,8 @@ pub(crate) struct MissingVersion {
     pub(crate) size: u64,
     /// Whether this is the object's current version.
     pub(crate) is_current: bool,
-    /// `lost` if every node has responded, and otherwise `unknown`.
+    /// `lost` if every node has responded, and otherwise `unknown`. With `read`, a version whose
+    /// data exists but could not be read is `unreadable`.
     pub(crate) state: String,
     /// The nodes that did not respond and may have the data.
     pub(crate) unreachable: Vec<String>,
@@ -44,7 +45,7 @@ pub(crate) struct MissingVersion {
 
 impl From<MissingObject> for MissingVersion {
     fn from(object: MissingObject) -> Self {
-        let state = if object.unreachable.is_empty() {
+        let state = if object.is_located { "unreadable" } else if object.unreachable.is_empty() {
             "lost"
         } else {
             "unknown"
@@ -81,8 +82,9 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult
     let limit = http
         .query
         .limit(limits::OBJECT_LISTING_MAX, limits::OBJECT_LISTING_MAX)?;
+    let depth = if http.query.flag("read")? { ScanDepth::Read } else { ScanDepth::Locate };
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
-    let page = Box::pin(api.missing_objects.scan(after, limit, &admission)).await?;
+    let page = Box::pin(api.missing_objects.scan(after, limit, depth, &admission)).await?;
     let response = responses::json(&MissingObjectPage {
         objects: page.missing.into_iter().map(MissingVersion::from).collect(),
         checked: page.checked as u64,

@@ -107,6 +107,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
             "limit",
             "Maximum number of versions to check. Defaults to 1000, which is also the cap",
         ),
+        Choice("read", "Whether to read and verify all data", &["true", "false"]),
     ])
     .responses(
         200,

@@ -1,0 +1,93 @@
+//! Repairs a catalog in which single entries are corrupt or missing (decision 0096).
+//!
+//! A pack with an unusable record is removed from the catalog, so that the sweepers adopt it again.
+
+use crate::model::errors::RegionError;
+use crate::model::limits;
+use crate::model::pack::{Pack, PackChange, PackId, PackState};
+use crate::packs::orphans::Orphans;
+use crate::wire::keys::packs as keys;
+
+/// Checks this node's replica of the catalog, and repairs all replicas.
+pub(super) async fn run(orphans: &Orphans<'_>) -> Result<(), RegionError> {
+    let region = orphans.region;
+    region.catch_up().await?;
+    let mut range = keys::full_range();
+    loop {
+        let rest = range.clone();
+        let corrupt = region.catalog(move |catalog| catalog.corrupt_keys(&rest)).await?;
+        let Some(last) = corrupt.last() else { break };
+        range.from = [last.as_slice(), &[0]].concat();
+        discard(orphans, corrupt).await?;
+    }
+    let mut after = None;
+    let mut unusable = Vec::new();
+    let mut result = Ok(());
+    while let Some(packs) = region.next_page(&mut after).await? {
+        if !region.chunks.has_packs() {
+            discard(orphans, Vec::new()).await?;
+        }
+        for pack in &packs {
+            match Box::pin(check_pack(orphans, pack)).await {
+                Ok(Entries::Unusable) => unusable.push(keys::pack(pack.id)),
+                Ok(_) => {}
+                Err(error) => result = Err(error),
+            }
+        }
+    }
+    for page in unusable.chunks(limits::CHUNK_PAGE_MAX) {
+        discard(orphans, page.to_vec()).await?;
+    }
+    result
+}
+
+/// The state in which [`check_pack`] has found the catalog entries of a pack.
+pub(super) enum Entries {
+    Intact,
+    /// Needed chunks were missing from the index.
+    Reindexed,
+    /// The entries cannot be restored from the catalog itself.
+    Unusable,
+}
+
+/// Restores the index entries of a listed pack if a row needs a chunk that has none.
+pub(super) async fn check_pack(orphans: &Orphans<'_>, pack: &Pack) -> Result<Entries, RegionError> {
+    let id = pack.id;
+    let read = orphans.region.catalog(move |catalog| {
+        let contents = catalog.contents(id)?;
+        Ok((catalog.unlocated(&contents)?, contents, catalog.pack(id)?))
+    });
+    let (unlocated, contents, current) = read.await?;
+    if current.is_none() || matches!(pack.state, PackState::Writing(_)) {
+        return Ok(Entries::Intact);
+    }
+    if contents.is_empty() {
+        return Ok(Entries::Unusable);
+    }
+    if orphans.need(id, &unlocated).await?.missing.is_empty() {
+        return Ok(Entries::Intact);
+    }
+    // Index entries must not move from intact packs to a lost pack.
+    if pack.is_lost() {
+        return Ok(Entries::Unusable);
+    }
+    orphans.adopt(pack.with_state(PackState::Active), contents).await?;
+    Ok(Entries::Reindexed)
+}
+
+async fn discard(orphans: &Orphans<'_>, keys: Vec<Vec<u8>>) -> Result<(), RegionError> {
+    let region = orphans.region;
+    if !region.describes_packs() {
+        return Err(RegionError::unavailable(
+            "the pack catalog has corrupt entries, which version 1.0 cannot remove: run `atoll \
+             upgrade finalize`, and then `atoll storage rebuild`",
+        ));
+    }
+    // With a wrong ID, the cold sweeper copies the needed chunks to the new directory.
+    let former = orphans.quarantine.catalogs().await?.pop_last();
+    let catalog = region.catalog_id().await.ok().or(former).unwrap_or(PackId(0));
+    tracing::warn!(count = keys.len(), "removing corrupt entries from the pack catalog");
+    region.commit(PackChange::Discard { catalog, keys }).await?;
+    region.stats.sweeps.on_adopted();
+    Ok(())
+}

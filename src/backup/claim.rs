@@ -13,9 +13,10 @@ use crate::backup::replace::Version;
 use crate::backup::sites::Sites;
 use crate::backup::target::Target;
 use crate::health::conditions::Conditions;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::BackupName;
-use crate::model::ownership::{Owner, Relation, relation};
+use crate::model::ownership::{Owner, Relation, Tenure, relation};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::storage::Fingerprint;
 use crate::topology::group_table::GroupTable;
@@ -45,6 +46,8 @@ struct Observations {
     foreign: Option<(Owner, Instant)>,
     /// Whether such a file was renewed, which shows that its owner was running too.
     has_rival: bool,
+    /// The tenure of the last proof. Differs from `owned` if the file could not be written.
+    tenure: Tenure,
 }
 
 /// This node's claim on one target. The leader of the engine's system partition renews it.
@@ -56,6 +59,7 @@ pub(crate) struct Claim {
     /// The target, once it is in use, and the time of the next renewal.
     renewal: Mutex<Option<(Target, Instant)>>,
     observations: tokio::sync::Mutex<Observations>,
+    renewed_at: Mutex<Instant>,
 }
 
 /// The `owner` file is not encrypted, so that the key of an emptied target can change.
@@ -88,6 +92,7 @@ impl Claim {
             conditions: Arc::clone(conditions),
             purpose,
             renewal: Mutex::default(),
+            renewed_at: Mutex::new(Instant::now()),
             observations: tokio::sync::Mutex::default(),
         });
         sites.claims.lock().push(Arc::downgrade(&claim));
@@ -110,6 +115,12 @@ impl Claim {
         }
     }
 
+    /// Proves the ownership, and returns its certainty.
+    pub(super) async fn tenure(&self, target: &Target) -> Result<Tenure, BackupError> {
+        self.prove(target).await?;
+        Ok(self.observations.lock().await.tenure)
+    }
+
     /// Fails if the target has no owner yet, for callers with other evidence that they are outdated.
     pub(super) async fn require_owner(&self, target: &Target) -> Result<(), BackupError> {
         if target.version(FILE).await?.exists() {
@@ -118,26 +129,29 @@ impl Claim {
         Err(self.conflict(target, "it contains changes that this cluster is missing"))
     }
 
-    /// Makes this cluster the owner. Without `is_forced`, only checks the ownership.
+    /// Makes this cluster the confirmed owner. Without `is_forced`, only checks the ownership.
     pub(super) async fn take(&self, target: &Target, is_forced: bool) -> Result<(), BackupError> {
-        while is_forced && !self.is_member(target).await? {
-            let version = target.version(FILE).await?;
-            match self.write(target, &version, self.sites.entropy.next_u64()).await {
-                Err(BackupError::Superseded(_)) => sleep(RETRY_INTERVAL).await,
-                written => {
-                    written?;
-                    tracing::warn!(location = %target.location, "claimed {} by force", self.purpose);
-                    break;
-                }
+        if is_forced {
+            while !Box::pin(self.force(target)).await? {
+                sleep(RETRY_INTERVAL).await;
             }
+            tracing::warn!(location = %target.location, "claimed {} by force", self.purpose);
         }
         self.prove(target).await.map(drop)
     }
 
-    async fn is_member(&self, target: &Target) -> Result<bool, BackupError> {
-        match read(target).await?.0 {
-            Some(owner) => Ok(self.relation_to(&owner).await? == Relation::Member),
-            None => Ok(false),
+    /// Replaces the `owner` file. Returns `false` if another write came first.
+    async fn force(&self, target: &Target) -> Result<bool, BackupError> {
+        let (stored, version) = read(target).await?;
+        let mut generation = self.sites.entropy.next_u64();
+        if let Some(owner) = stored
+            && self.relation_to(&owner).await? == Relation::Member
+        {
+            generation = owner.generation;
+        }
+        match self.write(target, &version, generation, Tenure::Confirmed).await {
+            Err(BackupError::Superseded(_)) => Ok(false),
+            written => written.map(|_| true),
         }
     }
 
@@ -155,24 +169,33 @@ impl Claim {
     async fn check(&self, target: &Target) -> Result<Option<u64>, BackupError> {
         let mut seen = self.observations.lock().await;
         let (stored, version) = read(target).await?;
+        let mut tenure = seen.tenure;
         let owned = match (stored, seen.owned) {
             (Some(owner), Some(owned)) if owner == owned => Ok(owner),
-            (Some(owner), _) => match self.relation_to(&owner).await? {
-                Relation::Member => Ok(owner),
-                other if !self.may_succeed(target, owner, other, &mut seen)? => return Ok(None),
-                _ => match self.write(target, &version, owner.generation).await {
-                    // A full target must still be pruned.
-                    Err(BackupError::Access { .. } | BackupError::Cluster(_)) => Ok(owner),
-                    written => written,
-                },
-            },
-            (None, Some(owned)) => self.write(target, &version, owned.generation).await,
+            (Some(owner), _) => {
+                let relation = self.relation_to(&owner).await?;
+                tenure = match relation {
+                    Relation::SameDirectory => owner.tenure.max(self.sites.provisional),
+                    _ => owner.tenure,
+                };
+                match relation {
+                    Relation::Member => Ok(owner),
+                    other if !self.may_succeed(target, owner, other, &mut seen)? => return Ok(None),
+                    _ => match self.write(target, &version, owner.generation, tenure).await {
+                        // A full target must still be pruned.
+                        Err(BackupError::Access { .. } | BackupError::Cluster(_)) => Ok(owner),
+                        written => written,
+                    },
+                }
+            }
+            (None, Some(owned)) => self.write(target, &version, owned.generation, tenure).await,
             (None, None) => {
-                self.check_unclaimed(target, &version, &seen).await?;
+                tenure = self.check_unclaimed(target, &version, &seen).await?;
                 if self.sites.is_joining() {
+                    seen.tenure = tenure;
                     return Ok(Some(0));
                 }
-                self.write(target, &version, 0).await
+                self.write(target, &version, 0, tenure).await
             }
         };
         let owner = match owned {
@@ -181,9 +204,10 @@ impl Claim {
         };
         *seen = Observations {
             owned: Some(owner),
+            tenure,
             ..Observations::default()
         };
-        self.report(None);
+        self.report((tenure == Tenure::Inherited).then(|| self.unconfirmed()));
         Ok(Some(owner.generation))
     }
 
@@ -222,7 +246,7 @@ impl Claim {
         target: &Target,
         version: &Version,
         seen: &Observations,
-    ) -> Result<(), BackupError> {
+    ) -> Result<Tenure, BackupError> {
         if version.exists() {
             return Err(self.conflict(target, "its file `owner` is corrupt"));
         }
@@ -231,13 +255,21 @@ impl Claim {
             .is_some_and(|root| Fingerprint::is_copied_file(&root));
         let is_suspect = seen.foreign.is_some() || (self.sites.is_copy && !is_target_copied);
         // Nodes test new settings of the cold store in `check`.
-        if is_suspect && target.list("").await?.iter().any(|name| name != "check") {
+        if target.list("").await?.iter().all(|name| name == "check") {
+            return Ok(Tenure::Confirmed);
+        }
+        if is_suspect {
             return Err(self.conflict(
                 target,
                 "it has data but no owner, and this data directory is a copy",
             ));
         }
-        Ok(())
+        let is_upgrading = self.sites.log.peers.levels.active() < FeatureLevel::V3;
+        Ok(match self.purpose {
+            Purpose::Cold if is_upgrading => Tenure::Inherited,
+            Purpose::Backup(_) if !target.version(ROOT).await?.exists() => Tenure::Confirmed,
+            _ => self.sites.provisional,
+        })
     }
 
     async fn write(
@@ -245,6 +277,7 @@ impl Claim {
         target: &Target,
         expected: &Version,
         generation: u64,
+        tenure: Tenure,
     ) -> Result<Owner, BackupError> {
         let owner = Owner {
             node: self.sites.local.node,
@@ -252,6 +285,7 @@ impl Claim {
             mark: self.sites.register().await?,
             renewal: self.sites.entropy.next_u64(),
             generation,
+            tenure,
         };
         Self::store(target, expected, owner).await
     }
@@ -294,16 +328,42 @@ impl Claim {
         }
         let mut seen = self.observations.lock().await;
         if let Some(owner) = stored.filter(|_| stored == seen.owned) {
-            seen.owned = Some(match self.write(target, &version, owner.generation).await {
-                // The lease must not expire because a full disk prevents a new mark.
-                Err(BackupError::Cluster(_)) => {
-                    let renewal = self.sites.entropy.next_u64();
-                    Self::store(target, &version, Owner { renewal, ..owner }).await?
-                }
-                written => written?,
-            });
+            let previous = std::mem::replace(&mut *self.renewed_at.lock(), Instant::now());
+            let tenure = seen.tenure.after(previous.elapsed().min(2 * RENEW_INTERVAL));
+            seen.owned = Some(
+                match self.write(target, &version, owner.generation, tenure).await {
+                    // The lease must not expire because a full disk prevents a new mark.
+                    Err(BackupError::Cluster(_)) => {
+                        let renewal = self.sites.entropy.next_u64();
+                        Self::store(
+                            target,
+                            &version,
+                            Owner {
+                                renewal,
+                                tenure,
+                                ..owner
+                            },
+                        )
+                        .await?
+                    }
+                    written => written?,
+                },
+            );
+            seen.tenure = tenure;
         }
         Ok(true)
+    }
+
+    fn unconfirmed(&self) -> Condition {
+        Condition {
+            subject: Subject::Cold,
+            severity: Severity::Notice,
+            summary: "nothing is deleted from the cold store until its owner is confirmed".to_owned(),
+            remedy: format!(
+                "Unless this cluster is a clone, run `atoll storage claim --force` in region {}.",
+                self.sites.local.region
+            ),
+        }
     }
 
     /// Reports a conflict to health, and returns its error.

@@ -6,6 +6,8 @@ use std::time::Duration;
 use tempfile::{TempDir, tempdir};
 
 use crate::backup::backup_test::{WRITER, finish_in, run, table};
+use crate::model::backup_state::BackupState;
+use crate::model::ownership::Tenure;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::node::test_cluster::{ClusterBuilder, TestCluster};
 
@@ -60,4 +62,15 @@ async fn exact_copy_of_a_running_owner_is_rejected_but_a_reboot_is_not() {
     assert_eq!(finish_in(&clone[0], "main", "create").await["state"], "failed");
     clone.stop().await;
     original.stop().await;
+}
+
+#[test]
+fn provisional_owner_cannot_shorten_the_retention() {
+    let ms = Duration::from_millis;
+    let tenure = Tenure::Provisional { remaining_ms: 7 };
+    let mut state = BackupState::default();
+    assert_eq!(state.retention(ms(1), tenure, 40), ms(40));
+    assert_eq!(state.retention(ms(30), Tenure::Confirmed, 40), ms(30));
+    assert_eq!(state.retention(ms(1), tenure.after(ms(6)), 40), ms(30));
+    assert_eq!(state.retention(ms(1), tenure.after(ms(7)), 40), ms(1));
 }

@@ -14,6 +14,7 @@ use crate::backup::sites::Sites;
 use crate::backup::target::Target;
 use crate::health::conditions::Conditions;
 use crate::model::chunk::{Chunk, ChunkId};
+use crate::model::ownership::Tenure;
 use crate::model::pack::Extent;
 use crate::ports::cold::{ColdError, ColdStore};
 
@@ -49,19 +50,17 @@ impl OwnedColdStore {
         self.claim.get_or_init(|| Arc::downgrade(&claim));
         ColdClaim(claim, self.inner.0.clone())
     }
-
-    async fn prove(&self) -> Result<(), ColdError> {
-        let claim = self.claim.get().and_then(Weak::upgrade);
-        let claim = claim.ok_or_else(|| ColdError::Unavailable("the node is not running".to_owned()))?;
-        let proved = claim.prove(&self.inner.0).await;
-        proved
-            .map(drop)
-            .map_err(|error| ColdError::Unavailable(error.to_string()))
-    }
 }
 
 #[async_trait]
 impl ColdStore for OwnedColdStore {
+    async fn prove(&self) -> Result<Tenure, ColdError> {
+        let claim = self.claim.get().and_then(Weak::upgrade);
+        let claim = claim.ok_or_else(|| ColdError::Unavailable("the node is not running".to_owned()))?;
+        let proved = claim.tenure(&self.inner.0).await;
+        proved.map_err(|error| ColdError::Unavailable(error.to_string()))
+    }
+
     async fn put(&self, path: &str, chunks: Vec<(ChunkId, Bytes)>) -> Result<Vec<Range<u32>>, ColdError> {
         self.prove().await?;
         self.inner.put(path, chunks).await

@@ -16,7 +16,7 @@ use crate::coordinator::iam::IamRecords;
 use crate::coordinator::region_log::RegionLog;
 use crate::model::errors::RegionError;
 use crate::model::ids::Namespace;
-use crate::model::ownership::{Mark, Site, SiteId};
+use crate::model::ownership::{Mark, Site, SiteId, Tenure};
 use crate::model::region_list::MemberState;
 use crate::ports::entropy::Entropy;
 use crate::storage::Fingerprint;
@@ -40,6 +40,8 @@ pub(crate) struct Sites {
     /// This node's site, without marks and peers.
     pub(super) local: Site,
     pub(super) is_copy: bool,
+    /// The initial tenure of a claim that a clone could have made as well.
+    pub(super) provisional: Tenure,
     /// The last mark that this run has committed, and the time of the commit.
     mark: tokio::sync::Mutex<Option<(Mark, Instant)>>,
     pub(super) claims: Mutex<Vec<Weak<Claim>>>,
@@ -56,6 +58,7 @@ impl Sites {
         entropy: Arc<dyn Entropy>,
         node: &NodeConfig,
         fingerprint: Fingerprint,
+        quarantine: Duration,
     ) -> Self {
         let directory = fingerprint.directory.to_be_bytes();
         let hash = |more: &[u8]| Fingerprint::hash(&[node.id.as_str().as_bytes(), &directory, more]);
@@ -73,6 +76,9 @@ impl Sites {
             entropy,
             local,
             is_copy: fingerprint.is_copy,
+            provisional: Tenure::Provisional {
+                remaining_ms: quarantine.as_millis() as u64,
+            },
             mark: tokio::sync::Mutex::default(),
             claims: Mutex::default(),
         }

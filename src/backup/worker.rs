@@ -15,6 +15,7 @@ use crate::backup::prune::prune;
 use crate::backup::repair;
 use crate::backup::service::{Backups, POLL_INTERVAL};
 use crate::config::BackupConfig;
+use crate::model::backup::BatchKind;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::hlc::Hlc;
 use crate::ports::clock::{Clock as _, format_wall_time};
@@ -240,8 +241,18 @@ impl ArchiveWorker {
                 repair::verify_for(archiver, VERIFY_SLICE, progress).await
             }
             Step::Prune { repack } => {
-                let cutoff = self.backups.log.clock.passed_time().minus(self.config.retention);
-                prune(archiver, cutoff, repack, progress).await
+                let tenure = self.claim.tenure(&archiver.writer.target).await?;
+                let now = self.backups.log.clock.passed_time();
+                let batches = manifest
+                    .batches
+                    .iter()
+                    .filter(|batch| batch.kind != BatchKind::Chunks);
+                let oldest_age_ms = batches.map(|batch| now.millis_since(batch.id.created_at)).max();
+                let retention =
+                    manifest
+                        .state
+                        .retention(self.config.retention, tenure, oldest_age_ms.unwrap_or(0));
+                prune(archiver, now.minus(retention), repack, progress).await
             }
         }
     }

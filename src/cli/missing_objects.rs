@@ -21,7 +21,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Prints one line or JSON object per affected version, and a summary on stderr.
 pub(super) async fn run(depth: ScanDepth, context: &mut Context) -> Result<Outcome, CliError> {
     let endpoint = context.connection.nodes().swap_remove(0);
-    let timeout = match depth { ScanDepth::Locate => PAGE_TIMEOUT, ScanDepth::Read => READ_TIMEOUT };
+    let timeout = match depth {
+        ScanDepth::Locate => PAGE_TIMEOUT,
+        ScanDepth::Read => READ_TIMEOUT,
+    };
     let client = Client::with_timeout(endpoint, &context.connection.options, timeout)?;
     let mut is_complete = check(&client, depth, context).await?;
     if context.connection.options.placement.is_none() {
@@ -50,7 +53,11 @@ async fn check(client: &Client, depth: ScanDepth, context: &mut Context) -> Resu
     while let Some(query) = pages.query() {
         let page = client.missing_objects(query.after, depth).await?;
         for object in &page.objects {
-            if object.state == "lost" { lost += 1; } else { unknown += 1; }
+            if object.state == "lost" {
+                lost += 1;
+            } else {
+                unknown += 1;
+            }
             bar.suspend(|| {
                 context.show(object, &describe(object))?;
                 context.output.flush()

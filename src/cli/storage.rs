@@ -22,7 +22,7 @@ pub(crate) enum StorageCommand {
     Status,
     /// Make this cluster the owner of the region's cold store
     #[command(
-        after_help = "Needed only if this cluster replaces the owner, as after restoring disk snapshots. Never claim production's cold store from a clone."
+        after_help = "Needed if this cluster replaces the owner, as after restoring disk snapshots. Also resumes the deletions that are deferred after an upgrade from 1.0 or a reboot of the whole region. Never claim production's cold store from a clone."
     )]
     Claim {
         /// Take the store from its current owner; data that only that owner uses can then be deleted
@@ -68,7 +68,10 @@ pub(crate) async fn run(command: StorageCommand, context: &mut Context) -> Resul
 fn adopt(disks: &[PathBuf], force: bool) -> Result<Outcome, CliError> {
     for disk in disks {
         permit_adoption(disk, force).map_err(|error| CliError::Input(error.to_string()))?;
-        note(&format!("the node that lists {} can now adopt it", disk.display()));
+        note(&format!(
+            "the node that lists {} can now adopt it",
+            disk.display()
+        ));
     }
     Ok(Outcome::Success)
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::backup::{Batch, BatchId, BatchKind};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::PartitionId;
+use crate::model::ownership::Tenure;
 
 /// Time for which a batch that the manifest does not list is kept.
 pub const QUARANTINE: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -41,6 +42,8 @@ pub struct BackupState {
     pub writer: u32,
     /// The [generation](crate::model::ownership::Owner::generation) that the archived log continues.
     pub generation: u64,
+    /// The retention that a confirmed owner last applied.
+    pub retention_ms: Option<u64>,
     pub last_round: Option<Checkpoint>,
     /// The timestamp through which the changes of every region are archived.
     pub confirmed: Hlc,
@@ -60,6 +63,17 @@ pub struct BackupState {
 }
 
 impl BackupState {
+    /// Returns the retention to apply. An owner that may be a clone cannot shorten it. Version 1.0
+    /// recorded no retention, so the age of its oldest restore point is used instead.
+    pub fn retention(&mut self, configured: Duration, tenure: Tenure, oldest_age_ms: u64) -> Duration {
+        if tenure == Tenure::Confirmed {
+            self.retention_ms = Some(configured.as_millis() as u64);
+        }
+        configured.max(Duration::from_millis(
+            *self.retention_ms.get_or_insert(oldest_age_ms),
+        ))
+    }
+
     pub fn add_checkpoint(&mut self, checkpoint: Checkpoint) {
         if self.checkpoints.len() >= CHECKPOINTS_MAX {
             let newer = self.checkpoints.split_off(CHECKPOINTS_MAX / 2);

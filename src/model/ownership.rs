@@ -5,6 +5,7 @@
 //! records of the original cluster, but none of those records can name the site of the copy.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +54,33 @@ pub struct Owner {
     pub renewal: u64,
     /// Changes when an operator transfers the target by force.
     pub generation: u64,
+    pub tenure: Tenure,
+}
+
+/// The certainty that an owner is not a clone, from highest to lowest. An unconfirmed owner writes
+/// to its target, but keeps the data that the original may need.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Tenure {
+    #[default]
+    Confirmed,
+    /// The owner was rebooted, or is an exact image. An original that starts reports the conflict.
+    Provisional { remaining_ms: u64 },
+    /// The cold store was last used by version 1.0, which reports no conflict. Never expires.
+    Inherited,
+}
+
+impl Tenure {
+    /// Returns the tenure after the owner has run for `elapsed`.
+    #[must_use]
+    pub fn after(self, elapsed: Duration) -> Self {
+        let Self::Provisional { remaining_ms } = self else {
+            return self;
+        };
+        match remaining_ms.saturating_sub(elapsed.as_millis() as u64) {
+            0 => Self::Confirmed,
+            remaining_ms => Self::Provisional { remaining_ms },
+        }
+    }
 }
 
 /// The relation of a node to the owner of a target.
@@ -140,6 +168,7 @@ mod tests {
             mark: Mark { run, epoch },
             renewal: 0,
             generation: 0,
+            tenure: Tenure::Confirmed,
         };
         for (local, expected) in &cases {
             assert_eq!(relation(&owner(1, 1), local, &sites), *expected, "{local:?}");

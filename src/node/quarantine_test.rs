@@ -124,7 +124,9 @@ async fn corrupt_or_missing_catalog_entries_are_rebuilt_and_delete_nothing() {
             node.disk.store.write(&[set], Durability::Synced).unwrap();
             sleep(DAY / 2).await;
             // The command also repeats a scan that has changed the catalog.
-            node.request("POST /v1/cluster/storage/rebuild", &[], "").await.expect(202);
+            node.request("POST /v1/cluster/storage/rebuild", &[], "")
+                .await
+                .expect(202);
             sleep(DAY / 4).await;
             scan(node, "rebuild").await;
             for class in CLASSES {

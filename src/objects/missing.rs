@@ -190,7 +190,11 @@ impl MissingObjects {
             _ => return Err(RegionError::unexpected()),
         };
         // A failed read marks the corrupt copies, which the search below then excludes.
-        if depth == ScanDepth::Read && Box::pin(self.0.read_back(bucket, &key, &view.version)).await.is_ok() {
+        if depth == ScanDepth::Read
+            && Box::pin(self.0.read_back(bucket, &key, &view.version))
+                .await
+                .is_ok()
+        {
             return Ok(None);
         }
         let mut unreachable = self.find_missing(&view.version.chunks()).await?;

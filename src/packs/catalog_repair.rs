@@ -71,7 +71,9 @@ pub(super) async fn check_pack(orphans: &Orphans<'_>, pack: &Pack) -> Result<Ent
     if pack.is_lost() {
         return Ok(Entries::Unusable);
     }
-    orphans.adopt(pack.with_state(PackState::Active), contents).await?;
+    orphans
+        .adopt(pack.with_state(PackState::Active), contents)
+        .await?;
     Ok(Entries::Reindexed)
 }
 
@@ -86,7 +88,10 @@ async fn discard(orphans: &Orphans<'_>, keys: Vec<Vec<u8>>) -> Result<(), Region
     // With a wrong ID, the cold sweeper copies the needed chunks to the new directory.
     let former = orphans.quarantine.catalogs().await?.pop_last();
     let catalog = region.catalog_id().await.ok().or(former).unwrap_or(PackId(0));
-    tracing::warn!(count = keys.len(), "removing corrupt entries from the pack catalog");
+    tracing::warn!(
+        count = keys.len(),
+        "removing corrupt entries from the pack catalog"
+    );
     region.commit(PackChange::Discard { catalog, keys }).await?;
     region.stats.sweeps.on_adopted();
     Ok(())

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use crate::model::chunk::Chunk;
 use crate::model::errors::RegionError;
 use crate::model::limits;
+use crate::model::ownership::Tenure;
 use crate::model::pack::{Contents, Extent, Pack, PackId, PackState};
 use crate::model::quarantine::{HeldPack, UnknownKind};
 use crate::model::storage_class::Tier;
@@ -147,7 +148,9 @@ impl<'a> ColdSweep<'a> {
             self.copy(object, &need).await?;
         }
         let described = (!contents.is_empty()).then_some((&contents, &need));
-        if Box::pin(orphans.may_delete(kind, object.id, described)).await? {
+        if Box::pin(orphans.may_delete(kind, object.id, described)).await?
+            && self.is_authorized(object, &need).await?
+        {
             let path = self.cold.path(object.catalog, object.id);
             let removed = orphans
                 .reader
@@ -158,6 +161,27 @@ impl<'a> ColdSweep<'a> {
         let bytes = contents.last().map_or(0, |(_, extent)| extent.range().end);
         self.held.add(object.id, bytes.into());
         Ok(())
+    }
+
+    /// Returns whether an unneeded object may be deleted, given that this cluster may be a clone.
+    /// Fails if an erasure must wait for the object.
+    async fn is_authorized(&self, object: Object, need: &Need) -> Result<bool, RegionError> {
+        let orphans = self.orphans;
+        let tenure = orphans.reader.on_cold(TIMEOUT, self.cold.store.prove()).await;
+        let is_authorized = match tenure.map_err(unavailable)? {
+            Tenure::Confirmed => true,
+            Tenure::Provisional { .. } => {
+                orphans
+                    .quarantine
+                    .hold(UnknownKind::ColdObjects, object.id)
+                    .await?
+            }
+            Tenure::Inherited => false,
+        };
+        if !is_authorized && orphans.has_erased_chunks(need) {
+            return Err(unavailable(ColdError::Unconfirmed));
+        }
+        Ok(is_authorized)
     }
 
     async fn resolve_foreign(&mut self, object: Object) -> Result<(), RegionError> {

@@ -14,6 +14,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
+use crate::model::ownership::Tenure;
 use crate::model::pack::{Contents, Extent, Pack, PackChange, PackId, PackState, Stripe};
 use crate::model::quarantine::{Amount, Release, UnknownKind};
 use crate::model::storage_class::{Demand, Tier};
@@ -312,10 +313,14 @@ impl Compactor {
         region.discard(pack.shards()).await;
         if pack.tier == Tier::Cold {
             let (cold, path) = reader.cold_path(id).await?;
-            reader
-                .on_cold(TIMEOUT, cold.store.remove(&path))
-                .await
-                .map_err(unavailable)?;
+            let tenure = reader.on_cold(TIMEOUT, cold.store.prove()).await;
+            // Otherwise, the cold sweeper quarantines the object.
+            if tenure.map_err(unavailable)? == Tenure::Confirmed {
+                reader
+                    .on_cold(TIMEOUT, cold.store.remove(&path))
+                    .await
+                    .map_err(unavailable)?;
+            }
         }
         Ok(true)
     }

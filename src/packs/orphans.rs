@@ -111,7 +111,10 @@ impl<'a> Orphans<'a> {
         }
         for node in self.region.reachable() {
             if self.region.is_upgraded(node)
-                && self.region.call::<bool>(node, PackRequest::HasMissingChunks).await?
+                && self
+                    .region
+                    .call::<bool>(node, PackRequest::HasMissingChunks)
+                    .await?
             {
                 return Ok(false);
             }
@@ -159,6 +162,12 @@ impl<'a> Orphans<'a> {
             self.region.commit(PackChange::initialize(id)).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether the erasure that runs this scan may cover some chunks of a pack.
+    pub(super) fn has_erased_chunks(&self, need: &Need) -> bool {
+        self.erased
+            .is_some_and(|owners| !need.garbage_owners.is_disjoint(owners))
     }
 
     pub(super) async fn is_deleted(&self, id: PackId) -> Result<bool, RegionError> {

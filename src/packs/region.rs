@@ -277,7 +277,9 @@ impl PackRegion {
             PackChange::Discard { .. } => return self.submit(change).await.map(|()| true),
         };
         self.submit(change).await?;
-        let stored = self.catalog(move |catalog| catalog.packs_if_complete(&[id])).await?;
+        let stored = self
+            .catalog(move |catalog| catalog.packs_if_complete(&[id]))
+            .await?;
         Ok(stored == Some(vec![expected]))
     }
 
@@ -294,7 +296,10 @@ impl PackRegion {
 
     /// Returns whether a node can decode the requests of feature level 3, even before finalization.
     pub(super) fn is_upgraded(&self, node: NodeId) -> bool {
-        let peer = PeerNode { region: self.identity.region, node };
+        let peer = PeerNode {
+            region: self.identity.region,
+            node,
+        };
         let supported = if node == self.identity.node {
             Some(self.levels.supported)
         } else {

@@ -11,6 +11,7 @@ use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 
 use crate::model::chunk::{Chunk, ChunkId};
+use crate::model::ownership::Tenure;
 use crate::model::pack::{Extent, PackId};
 use crate::model::placement::{CopyId, GLOBAL};
 
@@ -24,11 +25,24 @@ pub enum ColdError {
     /// The store is unreachable or rejected the request, or the key is wrong.
     #[error("the cold store is unavailable: {0}")]
     Unavailable(String),
+    #[error(
+        "deletions from the cold store are deferred, because a reboot or an upgrade cannot be \
+         distinguished from a clone: unless this cluster is a clone, run `atoll storage claim --force`"
+    )]
+    Unconfirmed,
 }
 
 /// Stores packs under paths that are relative to the region's prefix.
 #[async_trait]
 pub trait ColdStore: Send + Sync + 'static {
+    /// Proves that this cluster owns the store. Callers of [`Self::remove`] must check the result.
+    ///
+    /// # Errors
+    /// [`ColdError::Unavailable`], also if another cluster owns the store.
+    async fn prove(&self) -> Result<Tenure, ColdError> {
+        Ok(Tenure::Confirmed)
+    }
+
     /// Compresses, encrypts and durably stores chunks as one object. Returns their byte ranges.
     ///
     /// # Errors
@@ -135,10 +149,13 @@ impl ColdTier {
     /// Deletes all packs of the engine.
     ///
     /// # Errors
-    /// [`ColdError::Unavailable`]. The call can be repeated.
+    /// [`ColdError::Unavailable`] or [`ColdError::Unconfirmed`]. The call can be repeated.
     pub async fn clear(&self) -> Result<(), ColdError> {
         let mut paths = self.store.list(&self.directory);
         while let Some(path) = paths.try_next().await? {
+            if self.store.prove().await? != Tenure::Confirmed {
+                return Err(ColdError::Unconfirmed);
+            }
             self.store.remove(&path).await?;
         }
         Ok(())

@@ -61,7 +61,9 @@ pub use commit_queue::{CommitBatch, CommitQueue};
 pub use committer::NoopCommitObserver;
 pub use committer::{CommitObserver, CommitReport, CommitterThread};
 pub use database::Database;
-pub use disks::{DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner, Disks, PLACEMENTS_DIRECTORY, permit_adoption};
+pub use disks::{
+    DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner, Disks, PLACEMENTS_DIRECTORY, permit_adoption,
+};
 pub use fingerprint::Fingerprint;
 pub use identity::{
     ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation, check_format,

@@ -139,9 +139,15 @@ impl PackCatalog<'_> {
 
     fn discard(self, id: PackId, discarded: &[Vec<u8>], set: &mut WriteSet) -> Result<(), ReadError> {
         let discarded: BTreeSet<&[u8]> = discarded.iter().map(Vec::as_slice).collect();
-        let mut totals = CatalogTotals { id, cold_packs: 0, shards: [].into() };
+        let mut totals = CatalogTotals {
+            id,
+            cold_packs: 0,
+            shards: [].into(),
+        };
         scan(self.0, Family::Packs, &keys::packs_after(None), |key, value| {
-            if !discarded.contains(key) && let Ok(pack) = decode::<Pack>(value) {
+            if !discarded.contains(key)
+                && let Ok(pack) = decode::<Pack>(value)
+            {
                 totals.count(&pack, 1);
             }
             Ok(ControlFlow::Continue(()))

@@ -177,17 +177,15 @@ fn s3_target(store: &Cluster, port: u16, prefix: &str) -> String {
     )
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts a node four times, and waits for the cold sweeper"]
-async fn clone_changes_neither_the_cold_store_nor_the_backup() {
-    let (store, port) = start_store().await;
+/// Starts a cluster with a backup and the cold object `old`, both in `store`.
+async fn start_with_cold_object(store: &Cluster, port: u16) -> Cluster {
     let cluster = prepare(1).await;
     let node = cluster.us();
-    let cold = s3_target(&store, port, "cold");
+    let cold = s3_target(store, port, "cold");
     node.edit_config(|text| {
         format!("{text}[region.cold]\n{cold}[storage]\npack_after_ms = 200\npack_interval_ms = 100\n")
     });
-    start_with(&cluster, &(s3_target(&store, port, "backup") + WRITER)).await;
+    start_with(&cluster, &(s3_target(store, port, "backup") + WRITER)).await;
     put(&cluster, "old");
     wait_until("the object is only in the cold store", async || {
         let status: Value = serde_json::from_str(&run(&cluster, "storage status --json").stdout).unwrap();
@@ -198,6 +196,41 @@ async fn clone_changes_neither_the_cold_store_nor_the_backup() {
     })
     .await;
     ok(&cluster, "backup create");
+    cluster
+}
+
+/// Without an `owner` file, the original and its exact image are indistinguishable.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for an erasure"]
+async fn unconfirmed_owner_deletes_no_cold_data() {
+    let (store, port) = start_store().await;
+    let cluster = start_with_cold_object(&store, port).await;
+    cluster.us().stop().await;
+    let find = |part: &str| {
+        let listing = ok(&store, "object list external --recursive --json");
+        let mut strings = listing.split('"');
+        strings
+            .find(|key| key.starts_with("cold/") && key.contains(part))
+            .map(str::to_owned)
+    };
+    ok(&store, &format!("object rm external/{}", find("/owner").unwrap()));
+    cluster.us().start().await;
+    ok(&cluster, "erase key data old --yes --no-wait");
+    wait_for_output(&cluster, "storage status", "1 cold object").await;
+    assert!(find("/global/").is_some());
+    ok(&cluster, "storage claim --force");
+    wait_until("the cold object is deleted", async || {
+        check(find("/global/").is_none(), "it exists")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts a node four times, and waits for the cold sweeper"]
+async fn clone_changes_neither_the_cold_store_nor_the_backup() {
+    let (store, port) = start_store().await;
+    let cluster = start_with_cold_object(&store, port).await;
+    let node = cluster.us();
     node.kill();
     let original = node.data();
     let clone = cluster.dir().join("clone");

@@ -14,7 +14,6 @@ use crate::api::v1::cluster::durability::{RegionDurability, SafetyVerdict};
 use crate::api::v1::cluster::encryption::NodeEncryption;
 use crate::api::v1::cluster::keys::AccessKeys;
 use crate::api::v1::cluster::missing_objects::MissingObjectPage;
-use crate::objects::ScanDepth;
 use crate::api::v1::cluster::nodes::Nodes;
 use crate::api::v1::cluster::quarantine::Quarantine;
 use crate::api::v1::cluster::recovery::Recovery;
@@ -25,6 +24,7 @@ use crate::api::v1::cluster::upgrade::Upgrade;
 use crate::api::v1::cluster::workers::Workers;
 use crate::health::status::PlacementStatus;
 use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
+use crate::objects::ScanDepth;
 
 const ATOLL_SESSION: &str = "atoll-session";
 const ATOLL_TARGET: &str = "atoll-target";
@@ -287,7 +287,9 @@ impl Client {
         after: Option<&str>,
         depth: ScanDepth,
     ) -> Result<MissingObjectPage, ClientError> {
-        let path = RequestPath::new("/v1/cluster/missing-objects").query_optional("after", after).query_optional("read", (depth == ScanDepth::Read).then_some("true"));
+        let path = RequestPath::new("/v1/cluster/missing-objects")
+            .query_optional("after", after)
+            .query_optional("read", (depth == ScanDepth::Read).then_some("true"));
         let (_, page) = self
             .request_json(Method::GET, path, "check the data of objects")
             .await?;

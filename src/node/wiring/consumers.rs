@@ -47,6 +47,7 @@ pub(crate) fn build(
             Arc::clone(&node.entropy),
             cluster.node(&node.identity.node)?.1,
             ports.fingerprint,
+            cluster.objects.quarantine,
         )),
     };
     let backups = Backups {

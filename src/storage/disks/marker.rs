@@ -76,7 +76,10 @@ pub(super) fn lock(disk: &Path) -> Result<Option<File>, String> {
 /// # Errors
 /// Fails if a node is using the disk, or if the disk has object data and `is_forced` is not set.
 pub fn permit_adoption(disk: &Path, is_forced: bool) -> Result<(), DiskError> {
-    let unusable = |reason: String| DiskError::Unusable { path: disk.to_owned(), reason };
+    let unusable = |reason: String| DiskError::Unusable {
+        path: disk.to_owned(),
+        reason,
+    };
     let _lock = lock(disk).map_err(unusable)?;
     if !is_forced && has_object_data(disk) {
         let node = owner_line(disk, 0).unwrap_or_else(|| "an unknown node".to_owned());

@@ -9,8 +9,8 @@ pub(crate) mod marker;
 pub(super) mod disks_test;
 
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt as _;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -178,7 +178,9 @@ impl Disk {
     fn has_locked(&self, path: &Path) -> bool {
         let identify = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
         let locked = self.status.lock().locked.clone();
-        let locked = locked.and_then(|directory| directory.metadata().ok()).map(identify);
+        let locked = locked
+            .and_then(|directory| directory.metadata().ok())
+            .map(identify);
         locked.is_some() && locked == fs::metadata(path).ok().map(identify)
     }
 
@@ -198,7 +200,9 @@ impl Disk {
         };
         *checks += 1;
         if let Some(marker) = &self.marker {
-            let verified = self.lock_directory(marker).and_then(|()| marker.verify_or_adopt(&self.path))
+            let verified = self
+                .lock_directory(marker)
+                .and_then(|()| marker.verify_or_adopt(&self.path))
                 .and_then(|()| marker.check_key(&self.path));
             self.set_failure(verified.err());
             if self.is_readable()

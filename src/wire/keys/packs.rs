@@ -2,8 +2,8 @@
 
 use crate::model::pack::{CatalogTotals, Contents, Extent, Pack, PackId};
 use crate::wire::keys::chunks::CHUNK_TAG;
-use crate::wire::packs::decode;
 use crate::wire::keys::row::KeyRange;
+use crate::wire::packs::decode;
 
 /// The chunk index has the same key layout as the index of replicas.
 pub use super::chunks::{chunk, chunks_after, decode_chunk};

@@ -45,7 +45,9 @@ pub(crate) struct MissingVersion {
 
 impl From<MissingObject> for MissingVersion {
     fn from(object: MissingObject) -> Self {
-        let state = if object.is_located { "unreadable" } else if object.unreachable.is_empty() {
+        let state = if object.is_located {
+            "unreadable"
+        } else if object.unreachable.is_empty() {
             "lost"
         } else {
             "unknown"
@@ -82,7 +84,11 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult
     let limit = http
         .query
         .limit(limits::OBJECT_LISTING_MAX, limits::OBJECT_LISTING_MAX)?;
-    let depth = if http.query.flag("read")? { ScanDepth::Read } else { ScanDepth::Locate };
+    let depth = if http.query.flag("read")? {
+        ScanDepth::Read
+    } else {
+        ScanDepth::Locate
+    };
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let page = Box::pin(api.missing_objects.scan(after, limit, depth, &admission)).await?;
     let response = responses::json(&MissingObjectPage {

@@ -189,3 +189,26 @@ async fn idle_node_stays_healthy_until_its_object_disks_are_full() {
         "{health}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undetected_corruption_blocks_destroying_the_last_intact_copy() {
+    for (nodes, tables) in [(3, ""), (4, "[storage]\npack_after_ms = 0\npack_interval_ms = 100")] {
+        let builder = TestCluster::builder().region("us", nodes).partitions(1);
+        let cluster = builder.tables(tables).start_with_bucket().await;
+        upload(&cluster[0], "photos").await;
+        let is_packed = |node: &ClusterNode| node.disk.chunks.ids().is_empty();
+        until(async || nodes == 3 || cluster.nodes().iter().all(is_packed)).await;
+        for node in &cluster.nodes()[..2] {
+            for id in node.disk.chunks.ids() {
+                node.disk.chunks.corrupt(&id);
+            }
+            for id in node.disk.shards.ids() {
+                node.disk.shards.corrupt(id);
+            }
+        }
+        let found = verdict(&cluster[0], "destroy", "us-3").await;
+        assert!(found["reasons"].to_string().contains("corrupt copy"), "{found}");
+        until(async || verdict(&cluster[0], "destroy", "us-3").await["safe"] == true).await;
+        cluster.stop().await;
+    }
+}

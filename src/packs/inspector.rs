@@ -42,8 +42,9 @@ impl<'a> PackInspector<'a> {
 
     /// Returns the pack of each chunk, for at most one page of chunks.
     pub(crate) async fn inspect(&mut self, ids: &[ChunkId]) -> Result<Vec<Option<PackedCopy>>, RegionError> {
-        if self.inspected.len() >= CACHED_PACKS_MAX {
-            self.inspected.clear();
+        // Chunks arrive in the order of their hashes, so all packs are equally likely to recur.
+        while self.inspected.len() > CACHED_PACKS_MAX {
+            self.inspected.pop_last();
         }
         let located = self.reader.locate(ids).await?;
         let mut new: BTreeMap<PackId, &Pack> = located

@@ -91,7 +91,7 @@ impl PackReader {
         drop(self.region.database.submit(set, Durability::Deferred));
     }
 
-    pub(super) async fn locate(&self, ids: &[ChunkId]) -> Result<Vec<Option<(Pack, Extent)>>, RegionError> {
+    pub(crate) async fn locate(&self, ids: &[ChunkId]) -> Result<Vec<Option<(Pack, Extent)>>, RegionError> {
         if !self.region.chunks.has_packs() {
             return Ok(vec![None; ids.len()]);
         }

@@ -10,6 +10,7 @@ use crate::model::chunk::ChunkId;
 use crate::model::durability::Findings;
 use crate::model::health::Condition;
 use crate::model::ids::NodeId;
+use crate::model::pack::ShardId;
 use crate::model::partition_set::PartitionSet;
 use crate::model::record::RowId;
 
@@ -24,6 +25,10 @@ pub enum DurabilityRequest {
     References(Option<ChunkId>),
     /// Returns some of the rows that reference the chunks.
     Referrers(Vec<ChunkId>),
+    /// Reads a replica, and returns whether that has failed. A missing replica is no failure.
+    VerifyChunk(ChunkId),
+    /// Like `VerifyChunk`, for a shard of the given length.
+    VerifyShard(ShardId, u32),
 }
 
 /// The partition replicas on one node.

@@ -128,6 +128,11 @@ impl PeerRequest {
             Self::Chunks(request) => check_chunks(request)?,
             Self::Vote { subject, proposal } => check_vote(subject, proposal)?,
             Self::Packs(request) if !request.is_valid() => reject("it exceeds a limit on packs")?,
+            Self::Durability(DurabilityRequest::VerifyShard(id, len))
+                if !PackRequest::ReadShard(*id, 0..*len).is_valid() =>
+            {
+                reject("it exceeds a limit on packs")?;
+            }
             Self::Durability(DurabilityRequest::Referrers(chunks))
                 if chunks.len() > limits::CHUNK_PAGE_MAX =>
             {

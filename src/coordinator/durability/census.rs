@@ -1,5 +1,5 @@
 //! One survey of an engine's partitions and referenced chunks. Only copies that a node confirms
-//! during the survey are counted. Memory use does not depend on the amount of data.
+//! during the survey are counted. Chunks are examined in pages, which bounds memory use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,6 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
 use crate::coordinator::durability::inventory::{Inventory, NAMES_MAX, Page};
+use crate::coordinator::durability::verifier::Verifier;
 use crate::model::chunk::ChunkId;
 use crate::model::durability::{Check, Elsewhere, Findings, Holders, Redundancy};
 use crate::model::errors::RegionError;
@@ -235,17 +236,23 @@ impl<'a> Census<'a> {
 
     async fn count_chunks(&mut self) -> Result<(), CensusError> {
         let mut packs = self.pack_inspector();
+        let mut verifier = Verifier::default();
         let mut deferred = Vec::new();
         let mut after = None;
         loop {
             let (ids, next) = self.next_page(after).await?;
-            let examined = self.examine(ids, &mut packs).await?;
-            let incomplete = self.count_complete(examined);
-            if deferred.len() < DEFERRED_MAX {
-                deferred.extend(incomplete);
-            } else {
-                let confirmed = self.recheck(&incomplete).await?;
-                self.count_incomplete(confirmed).await;
+            for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
+                let examined = self.examine(page.to_vec(), &mut packs).await?;
+                if let Some(check) = &mut self.check {
+                    verifier.verify(self.inventory, check, &examined).await?;
+                }
+                let incomplete = self.count_complete(examined);
+                if deferred.len() < DEFERRED_MAX {
+                    deferred.extend(incomplete);
+                } else {
+                    let confirmed = self.recheck(&incomplete).await?;
+                    self.count_incomplete(confirmed).await;
+                }
             }
             after = next;
             if after.is_none() {
@@ -266,7 +273,7 @@ impl<'a> Census<'a> {
         Ok(())
     }
 
-    /// Merges the next pages of the nodes' references.
+    /// Merges the next pages of the nodes' references. The result can be longer than a page.
     async fn next_page(&self, after: Option<ChunkId>) -> Result<Page, CensusError> {
         let pages = query(&self.roster.referrers(), |node| {
             self.inventory.references(node, after)
@@ -275,13 +282,7 @@ impl<'a> Census<'a> {
         let end = pages.iter().filter_map(|(_, (_, next))| *next).min();
         let listed = pages.into_iter().flat_map(|(_, (ids, _))| ids);
         let merged: BTreeSet<ChunkId> = listed.filter(|id| end.is_none_or(|end| *id <= end)).collect();
-        let ids: Vec<ChunkId> = merged.iter().copied().take(limits::CHUNK_PAGE_MAX).collect();
-        let next = if ids.len() < merged.len() {
-            ids.last().copied()
-        } else {
-            end
-        };
-        Ok((ids, next))
+        Ok((merged.into_iter().collect(), end))
     }
 
     /// Returns the union of the chunks with which `nodes` respond to a request.
@@ -303,9 +304,6 @@ impl<'a> Census<'a> {
         ids: Vec<ChunkId>,
         packs: &mut PackInspector<'_>,
     ) -> Result<Vec<(ChunkId, Redundancy)>, CensusError> {
-        if ids.is_empty() {
-            return Ok(Vec::new());
-        }
         let packed = packs.inspect(&ids).await?;
         let unpacked = ids
             .iter()

@@ -19,6 +19,7 @@ use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::record::RowId;
 use crate::model::storage_report::StorageReport;
+use crate::ports::shards::ShardError;
 use crate::region::{CallKind, RaftHandles};
 use crate::storage::{Database, needed_after, rows_needing};
 use crate::topology::group_table::GroupTable;
@@ -65,6 +66,19 @@ impl Inventory {
                 self.database
                     .run(move |store| respond(rows_needing(store, &ids, NAMES_MAX)))
                     .await
+            }
+            DurabilityRequest::VerifyChunk(id) => {
+                let chunks = &self.local_chunks.chunks;
+                let has_failed = chunks.stored().get(id).await.is_err();
+                if has_failed {
+                    chunks.backlog().corrupt += 1;
+                    chunks.new_references.push(vec![id]);
+                }
+                Ok(success(&has_failed))
+            }
+            DurabilityRequest::VerifyShard(id, len) => {
+                let read = self.local_chunks.packs.region.shards.read(id, 0..len).await;
+                Ok(success(&!matches!(read, Ok(_) | Err(ShardError::Missing(_)))))
             }
         };
         response.unwrap_or_else(|error| encode_response(&Err::<(), RegionError>(error.into())))
@@ -171,6 +185,14 @@ impl Inventory {
     pub(super) async fn report(&self, node: NodeId) -> Option<NodeReport> {
         self.call(node, PeerRequest::Durability(DurabilityRequest::Report))
             .await
+    }
+
+    /// Returns whether a test on a node has failed. A node of release 1.0.0 has no tests.
+    pub(super) async fn fails(&self, node: NodeId, test: DurabilityRequest) -> Option<bool> {
+        if !self.is_supported_by(node) {
+            return Some(false);
+        }
+        self.call(node, PeerRequest::Durability(test)).await
     }
 
     pub(super) async fn storage(&self, node: NodeId) -> Option<StorageReport> {

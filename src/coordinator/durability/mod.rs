@@ -3,12 +3,14 @@
 //!
 //! - `inventory` sends and serves the queries for the contents of one node.
 //! - `census` performs one survey, and `surveyor` runs surveys for all engines of the node.
+//! - `verifier` reads the copies on which a destructive operation relies.
 //! - `monitor` keeps the result current for health reports.
 
 mod census;
 mod inventory;
 mod monitor;
 mod surveyor;
+mod verifier;
 
 pub(crate) use inventory::Inventory;
 pub(crate) use monitor::DurabilityMonitor;

@@ -29,6 +29,8 @@ enum Hazard {
     NoQuorum,
     #[strum(to_string = "would not survive another failure")]
     Unprotected,
+    #[strum(to_string = "would depend on a corrupt copy, which the region now repairs")]
+    Corrupt,
 }
 
 /// Collects the reasons against an operation.
@@ -83,6 +85,35 @@ impl Check {
         if let Some(hazard) = self.hazard(data) {
             *self.hazards.entry((hazard, data.subject)).or_default() += 1;
         }
+    }
+
+    /// Returns the nodes whose copies of some object data must be read before the operation is
+    /// safe. Copies are read only if the operation leaves too few for scrubbing to protect them.
+    #[must_use]
+    pub fn nodes_to_verify(&self, data: &Redundancy) -> BTreeSet<NodeId> {
+        let gone = &self.stores | &self.departing;
+        let is_exposed = match (self.intent, data.tolerance_without(&gone)) {
+            (Intent::Stop, _) | (_, None) => false,
+            (Intent::Destroy, Some(remaining)) => remaining < data.target,
+            (Intent::Retire, Some(remaining)) => remaining == 0 && data.is_degraded(),
+        };
+        let is_affected = self.has_unknown_target || data.is_on_any(&self.stores);
+        if !is_exposed || !is_affected || self.hazard(data).is_some() {
+            return BTreeSet::new();
+        }
+        let holders = data.forms.iter().flat_map(|form| &form.nodes);
+        holders.filter(|node| !gone.contains(node)).copied().collect()
+    }
+
+    /// Records a remaining copy that has failed its verification.
+    pub fn add_corrupt(&mut self, subject: Subject) {
+        *self.hazards.entry((Hazard::Corrupt, subject)).or_default() += 1;
+    }
+
+    /// Returns whether the operation is unsafe even if all copies are intact.
+    #[must_use]
+    pub fn has_too_few_copies(&self) -> bool {
+        self.hazards.keys().any(|(hazard, _)| *hazard != Hazard::Corrupt)
     }
 
     fn hazard(&self, data: &Redundancy) -> Option<Hazard> {

@@ -66,11 +66,7 @@ impl Worker for ArchiveWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let backups = Arc::clone(&self.backups);
         if !backups.is_leader() || backups.check_restored().is_err() {
-            self.archiver = None;
-            self.archive_at = Instant::now();
-            self.set_failures(0);
-            self.report("verified", false);
-            backups.publish(self.config.name, None);
+            self.stand_by();
             activity.set_retry_pending(false);
             return Ok(Next::Scheduled);
         }
@@ -179,7 +175,21 @@ impl ArchiveWorker {
         self.is_verifying() || verified_at.is_none_or(|at| archiver.is_due(at, self.config.verify_interval))
     }
 
+    /// Closes the backup and withdraws this node's reports about it.
+    fn stand_by(&mut self) {
+        self.archiver = None;
+        self.archive_at = Instant::now();
+        self.report("written", false);
+        self.report("verified", false);
+        self.failures = 0;
+        self.backups.publish(self.config.name, None);
+        self.backups.conditions.set_backup(self.config.name, None);
+    }
+
+    /// Records the outcome of a round of archiving.
     fn set_failures(&mut self, failures: u32) {
+        let is_current = self.manifest().is_some_and(has_restore_point);
+        self.backups.conditions.set_backup(self.config.name, Some(is_current));
         self.failures = failures;
         self.report("written", failures >= FAILURES_REPORTED);
     }

@@ -220,6 +220,9 @@ pub(super) fn describe(region: &str, report: &DurabilityReport) -> String {
         ),
     };
     let kinds = report.data.iter().map(|data| match data.failure_tolerance {
+        Some(count) if data.is_external() && data.state == DurabilityState::Complete => {
+            format!("{}: {}", label(data), text::plural(count as u64, "store failure"))
+        }
         Some(count) if data.state <= DurabilityState::Reduced => format!("{}: {count}", label(data)),
         _ => format!("{}: {}", label(data), data.state.to_string().replace('_', " ")),
     });

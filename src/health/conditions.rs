@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use crate::model::health::Condition;
+use crate::model::health::{Condition, Severity};
+use crate::model::ids::BackupName;
 
 /// The current conditions of one engine on this node. They are not stored, so each component
 /// reports its conditions again after a restart or a reload.
@@ -12,6 +13,8 @@ use crate::model::health::Condition;
 pub struct Conditions {
     reported: Mutex<BTreeMap<String, Condition>>,
     probes: Mutex<Vec<Probe>>,
+    /// The backups that this node writes, and whether each has a current restore point.
+    backups: Mutex<BTreeMap<BackupName, bool>>,
 }
 
 type Probe = Box<dyn Fn() -> Option<Condition> + Send>;
@@ -30,6 +33,29 @@ impl Conditions {
     /// report and is not sent to other nodes, so it clears as soon as its cause does.
     pub fn add_probe(&self, probe: impl Fn() -> Option<Condition> + Send + 'static) {
         self.probes.lock().push(Box::new(probe));
+    }
+
+    /// Records whether a backup has a current restore point. `None` if another node writes it.
+    pub fn set_backup(&self, name: BackupName, is_current: Option<bool>) {
+        let mut backups = self.backups.lock();
+        match is_current {
+            Some(is_current) => backups.insert(name, is_current),
+            None => backups.remove(&name),
+        };
+    }
+
+    /// Counts the current backups that are not at risk. `None` if this node writes no backup.
+    pub fn intact_backups(&self) -> Option<usize> {
+        let mut backups = self.backups.lock().clone();
+        if backups.is_empty() {
+            return None;
+        }
+        for (key, condition) in self.reported.lock().iter() {
+            if condition.severity >= Severity::AtRisk {
+                backups.retain(|name, _| !key.starts_with(&format!("backup/{name}/")));
+            }
+        }
+        Some(backups.values().filter(|is_current| **is_current).count())
     }
 
     pub(super) fn probe(&self) -> Vec<Condition> {

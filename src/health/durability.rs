@@ -29,6 +29,8 @@ pub(crate) struct RegionView {
     pub(crate) survey: Option<DatedSurvey>,
     /// The conditions of the other nodes.
     pub(crate) conditions: Vec<(NodeId, Condition)>,
+    /// Number of intact backups, if another node writes them.
+    pub(crate) intact_backups: Option<usize>,
     /// Whether no other reachable node has been running much longer than this node.
     pub(crate) is_among_oldest: bool,
 }
@@ -108,7 +110,8 @@ pub(crate) struct DataDurability {
     /// `complete`, `reduced`, `unknown`, `at_risk`, `unavailable` or `lost`.
     #[schema(value_type = String)]
     pub(crate) state: DurabilityState,
-    /// Number of further nodes that can be lost; null if unknown or independent of the nodes.
+    /// Number of further nodes that can be lost; null if unknown. For `cold` and `backups`, the
+    /// count is in whole stores, and equals the number of intact backups that the region writes.
     pub(crate) failure_tolerance: Option<usize>,
     /// Number of surveyed partitions or chunks.
     pub(crate) total: u64,
@@ -119,6 +122,11 @@ pub(crate) struct DataDurability {
 }
 
 impl DataDurability {
+    /// Returns whether the data is in an external store, which node failures do not affect.
+    pub(crate) fn is_external(&self) -> bool {
+        matches!(self.kind, Subject::Cold | Subject::Backups)
+    }
+
     fn new(kind: Subject, placement: Option<PlacementName>, state: DurabilityState) -> Self {
         Self {
             kind,
@@ -152,7 +160,8 @@ impl DurabilityReport {
         let states: BTreeSet<_> = report.data.iter().map(|data| data.state).collect();
         report.state = states.last().copied().unwrap_or(DurabilityState::Unknown);
         if !states.contains(&DurabilityState::Unknown) {
-            report.failure_tolerance = report.data.iter().filter_map(|data| data.failure_tolerance).min();
+            let on_nodes = report.data.iter().filter(|data| !data.is_external());
+            report.failure_tolerance = on_nodes.filter_map(|data| data.failure_tolerance).min();
         }
         report
     }
@@ -176,6 +185,21 @@ impl DurabilityReport {
             }
             let Condition { summary, remedy, .. } = condition.in_placement(placement);
             self.problems.push(HealthProblem { summary, remedy });
+        }
+        self.add_backups(placement, checker.conditions.intact_backups().or(view.intact_backups));
+    }
+
+    /// Counts the failures of whole stores. The live data is one copy, and each backup is another.
+    fn add_backups(&mut self, placement: Option<PlacementName>, intact: Option<usize>) {
+        match intact {
+            Some(0) => self.raise(Subject::Backups, placement, DurabilityState::Reduced),
+            Some(_) => self.raise(Subject::Backups, placement, DurabilityState::Complete),
+            None => {}
+        }
+        for data in &mut self.data {
+            if data.placement == placement && data.is_external() && data.state <= DurabilityState::AtRisk {
+                data.failure_tolerance = Some(intact.unwrap_or(0));
+            }
         }
     }
 

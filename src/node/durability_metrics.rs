@@ -16,7 +16,7 @@ pub(super) fn render_durability(page: &mut Page, checker: &HealthChecker) {
         let kinds = report.data.iter();
         kinds.filter_map(move |data| Some((label("kind", &data.kind.to_string()), value(data)?)))
     };
-    page.help("Further nodes that the region can lose without losing this kind of data; -1 if unknown")
+    page.help("Further failures that the data survives, in stores for cold data and backups and otherwise in nodes; -1 if unknown")
         .gauges(
             "durability_failure_tolerance",
             by_kind(|data| match data.state {

@@ -212,3 +212,18 @@ async fn undetected_corruption_blocks_destroying_the_last_intact_copy() {
         cluster.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn intact_backups_are_counted_apart_from_node_failures() {
+    let cluster = TestCluster::builder().region("us", 3).partitions(1).start().await;
+    let conditions = &cluster[1].handles().conditions;
+    conditions.set_backup("current".parse().unwrap(), Some(true));
+    conditions.set_backup("failing".parse().unwrap(), Some(false));
+    wait_until("another node counts one backup", async || {
+        let report = survey(&cluster[0]).await["durability"].take();
+        let is_counted = report["data"][1]["failure_tolerance"] == 1;
+        check(is_counted && report["failure_tolerance"] == 2, report)
+    })
+    .await;
+    cluster.stop().await;
+}

@@ -57,6 +57,8 @@ pub struct NodeReport {
     /// Time since the node started or reloaded its configuration.
     pub uptime: Duration,
     pub conditions: Vec<Condition>,
+    /// `None` unless the node writes the region's backups.
+    pub intact_backups: Option<usize>,
     /// The node's latest survey, and the time since that survey started.
     pub survey: Option<(SurveyResult, Duration)>,
 }

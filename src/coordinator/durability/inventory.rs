@@ -89,6 +89,7 @@ impl Inventory {
         NodeReport {
             uptime: cache.created_at.elapsed(),
             conditions: self.health_checker.conditions.all(),
+            intact_backups: self.health_checker.conditions.intact_backups(),
             survey: cache
                 .survey()
                 .map(|survey| ((*survey.result).clone(), survey.started_at.elapsed())),

@@ -64,6 +64,7 @@ impl DurabilityMonitor {
         let mut responding = BTreeSet::from([inventory.identity.node]);
         let mut shortest = uptime;
         let mut conditions = Vec::new();
+        let mut intact_backups = None;
         let mut is_among_oldest = true;
         for (node, report) in others.into_iter().zip(reports) {
             is_among_oldest &= report
@@ -71,6 +72,7 @@ impl DurabilityMonitor {
                 .is_some_and(|report| report.uptime < uptime + START_WINDOW);
             let Some(report) = report else { continue };
             responding.insert(node);
+            intact_backups = intact_backups.or(report.intact_backups);
             shortest = shortest.min(report.uptime);
             conditions.extend(report.conditions.into_iter().map(|condition| (node, condition)));
             // Counting from the request overestimates the age, so a copy never replaces its source.
@@ -86,6 +88,7 @@ impl DurabilityMonitor {
         let is_isolated = responding.len() == 1 && inventory.staying().len() > 1;
         let mut view = cache.view.lock();
         view.conditions = conditions;
+        view.intact_backups = intact_backups;
         view.is_among_oldest = is_among_oldest && !is_isolated;
         (responding, shortest)
     }

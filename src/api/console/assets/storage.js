@@ -52,8 +52,10 @@ export function storagePage({ region = state.topology.region }) {
   ];
 }
 
-export const survives = ({ failure_tolerance: failures = null }) =>
-  failures === null ? "–" : count(failures, "more node failure");
+export const survives = ({ kind, failure_tolerance: failures = null }) => {
+  const unit = kind === "cold" || kind === "backups" ? "store" : "node";
+  return failures === null ? "–" : count(failures, `more ${unit} failure`);
+};
 
 const durability = (survey) =>
   table(survey.durability.data, {

@@ -211,10 +211,12 @@ fn table(nodes: &Nodes) -> String {
             Cell::new(node.leads),
         ]);
     }
-    let settled = if nodes.settled == nodes.partitions {
-        "all partitions are settled".to_owned()
-    } else {
+    let settled = if nodes.settled < nodes.partitions {
         progress(nodes)
+    } else if nodes.rebuilding {
+        "the data has not been confirmed as rebuilt: see `atoll status`".to_owned()
+    } else {
+        "all partitions are settled".to_owned()
     };
     format!(
         "{}\n{}region {}, replication factor {}; {settled}",
@@ -265,6 +267,7 @@ mod tests {
             replication_factor: 3,
             partitions: 64,
             settled: 60,
+            rebuilding: true,
             unsettled_placements: Vec::new(),
             nodes: vec![node("eu-1", "active", 64), node("eu-2", "not_added", 0)],
             groups: vec![RegionGroup {

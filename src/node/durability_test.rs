@@ -227,3 +227,15 @@ async fn intact_backups_are_counted_apart_from_node_failures() {
     .await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_list_reports_missing_object_data_as_rebuilding() {
+    let cluster = TestCluster::builder().region("us", 3).start_with_bucket().await;
+    upload(&cluster[0], "photos").await;
+    let list = async || cluster[0].request_ok("GET /v1/cluster/nodes", "").await.json();
+    until(async || list().await["rebuilding"] == false).await;
+    cluster[2].disk.chunks.clear();
+    survey(&cluster[0]).await;
+    assert_eq!(list().await["rebuilding"], true);
+    cluster.stop().await;
+}

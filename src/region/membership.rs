@@ -77,7 +77,10 @@ impl Membership {
             u16::try_from(found).unwrap_or(u16::MAX)
         };
         let view_of = |node: NodeId, member: Option<(MemberId, NodeRole)>| {
-            let is_suspected = member.is_some_and(|(member, _)| suspected.contains(&member));
+            let is_suspected = match member {
+                Some((member, _)) => suspected.contains(&member),
+                None => self.nodes.is_unresponsive(&node, now),
+            };
             RegionNodeView {
                 node,
                 state: match member.map(|(_, role)| role) {

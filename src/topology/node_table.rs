@@ -12,6 +12,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
+use crate::model::consensus::votes::VOTER_LEASE_MS;
 use crate::model::consensus::{GroupId, MemberId};
 use crate::model::health::{ClockOffsets, FailureDetector};
 use crate::model::ids::{Incarnation, NodeId};
@@ -79,6 +80,8 @@ struct Inner {
     inbound_count: u64,
     incarnation: Option<Incarnation>,
     last_seen_at: Option<Tick>,
+    /// The value of `last_seen_at` at the latest handshake.
+    seen_before_handshake: Option<Tick>,
     suspicion: FailureDetector,
     last_heartbeat: Option<Arc<NodeHeartbeat>>,
     clock: ClockOffsets,
@@ -100,6 +103,7 @@ impl Inner {
             inbound_count: 0,
             incarnation: None,
             last_seen_at: None,
+            seen_before_handshake: None,
             suspicion: FailureDetector::new(HEARTBEAT_INTERVAL_MS),
             last_heartbeat: None,
             clock: ClockOffsets::default(),
@@ -116,6 +120,7 @@ impl Inner {
             self.acknowledged = None;
         }
         self.incarnation = incarnation;
+        self.seen_before_handshake = self.last_seen_at;
     }
 
     fn view(&self, node: NodeId, now: Tick) -> NodeView {
@@ -174,6 +179,15 @@ impl NodeTable {
     pub fn view(&self, node: &NodeId, now: Tick) -> Option<NodeView> {
         let inner = self.lock(node)?;
         Some(inner.view(*node, now))
+    }
+
+    /// Returns whether a node has stopped sending heartbeats since it connected. The connection to
+    /// a crashed node stays open for much longer. A node that waits to be added sends no heartbeats.
+    pub fn is_unresponsive(&self, node: &NodeId, now: Tick) -> bool {
+        self.lock(node).is_some_and(|inner| {
+            let is_overdue = |at| now.millis_since(at) >= VOTER_LEASE_MS;
+            inner.last_seen_at != inner.seen_before_handshake && inner.last_seen_at.is_some_and(is_overdue)
+        })
     }
 
     /// Returns snapshots of all other nodes, sorted by ID.

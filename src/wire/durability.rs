@@ -45,6 +45,8 @@ pub struct SurveyResult {
     pub findings: Findings,
     /// The members whose copies were counted.
     pub nodes: BTreeSet<NodeId>,
+    /// The members that were not being removed.
+    pub staying: BTreeSet<NodeId>,
     /// Some of the object versions whose data is lost.
     pub lost: BTreeSet<RowId>,
     /// Some of the object versions whose data only unreachable nodes may have.

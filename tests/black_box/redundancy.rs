@@ -276,3 +276,13 @@ async fn reload_keeps_the_auth_key_that_a_kms_key_needs() {
     run(node, "kms reseal").expect(0);
     run(node, "config reload").expect(0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for failure detection"]
+async fn killed_node_is_unreachable_after_its_removal() {
+    let cluster = start(3, "auto", "", "").await;
+    let nodes = cluster.nodes();
+    nodes[2].kill();
+    let listed = run(&nodes[0], "node remove us-east-3").expect(0).stdout;
+    assert!(listed.contains("us-east-3  not added  no"), "{listed}");
+}

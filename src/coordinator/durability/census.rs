@@ -180,6 +180,7 @@ impl<'a> Census<'a> {
         let result = SurveyResult {
             findings: census.findings,
             nodes: census.roster.members,
+            staying: census.roster.staying,
             lost,
             unavailable,
         };

@@ -119,6 +119,18 @@ impl Surveyor {
             .try_for_each(|(_, surveyed)| surveyed.map(drop))
     }
 
+    /// Returns whether the latest surveys cover the current members, and found no data to rebuild.
+    pub(crate) fn is_rebuilt(&self) -> bool {
+        let is_complete = |DatedSurvey { result, .. }: DatedSurvey| {
+            result.nodes == self.inventory.reachable()
+                && result.staying == self.inventory.staying()
+                && result.findings.tallies.values().all(|tally| tally.rebuilding == 0)
+        };
+        let survey = self.inventory.health_checker.durability.survey();
+        let placements = self.surveyors.running();
+        survey.is_some_and(is_complete) && placements.iter().all(|(_, engine)| engine.is_rebuilt())
+    }
+
     /// Updates the results if that is quick.
     pub(crate) async fn try_refresh(&self) {
         let report = self.inventory.health_checker.durability_report();

@@ -227,7 +227,7 @@ function encryptionState({ root_key, error, unencrypted_bytes }) {
 }
 
 async function details(target) {
-  const [{ nodes, partitions, settled }, statuses] = await Promise.all([
+  const [{ nodes, partitions, settled, rebuilding }, statuses] = await Promise.all([
     get("cluster/nodes", { target }),
     nodeStatuses(target),
   ]);
@@ -293,6 +293,9 @@ async function details(target) {
               change(`links/${region}/pause`),
             ),
     }),
+    rebuilding &&
+      settled === partitions &&
+      h(".body", "The data has not been confirmed as rebuilt. Keep all nodes running."),
     settled < partitions &&
       h(
         ".body",

@@ -206,6 +206,7 @@ async fn links_pause_and_resume() {
 #[tokio::test(start_paused = true)]
 async fn single_node_region_rejects_membership_changes() {
     let server = TestServer::start().await;
+    server.json("GET /v1/cluster/durability?fresh=true", "").await;
     let listed = server.json("GET /v1/cluster/nodes", "").await;
     let incarnation = server.node.handles().local_replica.replica().incarnation.0;
     let expected = json!({
@@ -213,6 +214,7 @@ async fn single_node_region_rejects_membership_changes() {
         "replication_factor": 1,
         "partitions": 2,
         "settled": 2,
+        "rebuilding": false,
         "nodes": [{
             "node": "us-east-1", "state": "active", "incarnation": incarnation, "reached": true,
             "copies": 2, "votes": 2, "leads": 2, "zone": null,

@@ -19,10 +19,12 @@ pub(crate) struct Nodes {
     pub(crate) replication_factor: usize,
     /// Number of partitions, including those of the region's placements.
     pub(crate) partitions: u16,
-    /// Number of partitions that have reached their target membership, as seen by this node. A
-    /// membership change is complete when this equals `partitions`, and
-    /// `/v1/cluster/durability?fresh=true` reports no data as `rebuilding`.
+    /// Number of partitions that have reached their target membership, as seen by this node.
     pub(crate) settled: u16,
+    /// Whether a membership change or a repair is unfinished. Stays true until all partitions are
+    /// settled, and a survey of the current members has found no object data left to rebuild.
+    #[serde(default)]
+    pub(crate) rebuilding: bool,
     /// The nodes, sorted by name.
     pub(crate) nodes: Vec<RegionNode>,
     /// The Raft groups, sorted by partition. Empty in a single-node region.
@@ -77,6 +79,7 @@ impl From<NodesView> for Nodes {
             replication_factor: view.replication_factor,
             partitions: view.partitions,
             settled: view.settled,
+            rebuilding: view.settled < view.partitions,
             unsettled_placements: view
                 .unsettled_placements
                 .iter()
@@ -117,6 +120,7 @@ impl From<RegionNodeView> for RegionNode {
 
 pub(super) async fn list(api: &ClusterApi) -> HttpResult {
     let mut listed = Nodes::from(api.node_admin.nodes().await);
+    listed.rebuilding |= !api.node_admin.surveyor.is_rebuilt();
     for node in &mut listed.nodes {
         node.zone = api.settings.zones.get(&node.node).cloned();
     }

@@ -124,7 +124,7 @@ pub(super) async fn check(args: CheckArgs, context: &mut Context) -> Result<Outc
         let advice = match remaining_work(&verdict.durability) {
             Some(work) if args.wait => work,
             Some(work) => format!("{work}; pass --wait to wait for it"),
-            None => "no repair is in progress: start the stopped nodes, add a node, or drain the disk first"
+            None => "if copies are missing, start the stopped nodes, add a node, or drain the disk first"
                 .to_owned(),
         };
         let message = format!(

@@ -18,17 +18,22 @@ use crate::coordinator::regions::Regions;
 use crate::coordinator::response::no_response_error;
 use crate::coordinator::settings::BEST_EFFORT_TIMEOUT;
 use crate::coordinator::settings_store::{SettingsStore, store_settings};
+use crate::health::conditions::Conditions;
 use crate::model::change::Content;
 use crate::model::errors::RegionError;
+use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::{KmsKeyName, Namespace, Tenant};
 use crate::model::limits;
 use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::model::sse::{DEFAULT_KEY, KmsKeyId};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::storage::Database;
+use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
 use crate::telemetry::counts::NodeCounters;
 use crate::wire::kms::{self, KmsRecord};
 
+/// Interval between checks that `auth.key` decrypts all keys. The first check runs at startup.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for each step of a change.
 const STEP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 
@@ -52,6 +57,7 @@ pub(crate) struct KmsKeys {
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) access: Arc<AccessCatalog>,
+    pub(crate) conditions: Arc<Conditions>,
     pub(crate) counters: Arc<NodeCounters>,
     pub(crate) regions: Arc<Regions>,
     pub(crate) settings_store: Arc<SettingsStore>,
@@ -286,6 +292,41 @@ impl KmsKeys {
         }
         Box::pin(self.executor.placements.check_no_object_lock(tenant)).await?;
         Ok(keys)
+    }
+
+    /// Starts the worker that reports unreadable keys. Such keys do not prevent a start, because
+    /// the node may have yet to receive their resealed versions.
+    pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
+        if self.access.rules.auth_key.is_some() {
+            let schedule = Schedule::every(CHECK_INTERVAL).first_after(Duration::ZERO);
+            supervisor.spawn_periodic(Spec::new("kms-keys"), schedule, self, Self::report_unreadable);
+        }
+    }
+
+    async fn report_unreadable(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        let has_unreadable = self.has_unreadable().await.map_err(external)?;
+        let condition = has_unreadable.then(|| Condition {
+            subject: Subject::Access,
+            severity: Severity::Lost,
+            summary: "auth.key cannot decrypt a KMS key, so its objects are unreadable".to_owned(),
+            remedy: "Do not restart other nodes. Put the removed version of auth.key back and reload, or \
+                     run `atoll kms reseal` against a node that still has it. If that version is lost, \
+                     destroy the keys that `atoll kms list` reports as unreadable."
+                .to_owned(),
+        });
+        self.conditions.set("kms-keys", condition);
+        Ok(())
+    }
+
+    async fn has_unreadable(&self) -> Result<bool, RegionError> {
+        for tenant in self.database.run(kms_keys::tenants).await?? {
+            for key in self.list(tenant, None).await? {
+                if key.secret.is_some() && self.reveal(tenant, &key, |_| ()).is_err() {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     /// Returns a key that the current `auth.key` can decrypt and `next` cannot.

@@ -113,6 +113,7 @@ impl HealthChecker {
         let is_among_oldest = self.durability.view.lock().is_among_oldest;
         is_among_oldest
             || (self.durability.is_rebuilt(self.identity.node)
+                && !self.conditions.all().iter().any(Condition::is_missing_key)
                 && (self.pending_placements)().is_empty()
                 && engines.iter().all(|(_, engine)| engine.checker.is_rebuilt()))
     }

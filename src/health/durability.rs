@@ -101,7 +101,7 @@ pub(crate) struct DurabilityReport {
 /// The redundancy of one kind of data. Counts are partitions for `rows`, and otherwise chunks.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct DataDurability {
-    /// `rows`, `chunks`, `shards`, `cold` or `backups`.
+    /// `rows`, `chunks`, `shards`, `cold` or `backups`, or `access` for an unreadable KMS key.
     #[schema(value_type = String)]
     pub(crate) kind: Subject,
     /// The placement; null for the data that the request addresses.
@@ -180,7 +180,9 @@ impl DurabilityReport {
             }
         }
         for condition in conditions {
-            if !matches!(condition.subject, Subject::Disks | Subject::Access) {
+            if condition.is_missing_key() {
+                self.raise(condition.subject, placement, DurabilityState::Unavailable);
+            } else if !matches!(condition.subject, Subject::Disks | Subject::Access) {
                 self.raise(condition.subject, placement, condition.severity.into());
             }
             let Condition { summary, remedy, .. } = condition.in_placement(placement);

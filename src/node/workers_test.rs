@@ -78,6 +78,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("coordinator/durability", Worker, false, Nothing),
     ("coordinator/escrow", Worker, false, Nothing),
     ("coordinator/access-keys", Worker, false, FullNode),
+    ("coordinator/kms-keys", Worker, false, FullNode),
     ("coordinator/oidc-keys", Worker, false, FullNode),
     ("coordinator/audit-head", Worker, false, FullNode),
     ("health/monitor", Worker, false, Nothing),

@@ -29,6 +29,8 @@ pub enum DurabilityRequest {
     VerifyChunk(ChunkId),
     /// Like `VerifyChunk`, for a shard of the given length.
     VerifyShard(ShardId, u32),
+    /// Checks the root key that the node needs to restart, and returns whether that has failed.
+    VerifyRootKey,
 }
 
 /// The partition replicas on one node.

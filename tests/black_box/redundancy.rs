@@ -286,3 +286,33 @@ async fn killed_node_is_unreachable_after_its_removal() {
     let listed = run(&nodes[0], "node remove us-east-3").expect(0).stdout;
     assert!(listed.contains("us-east-3  not added  no"), "{listed}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts a node and waits for two checks of its keys"]
+async fn rolling_restart_stops_before_the_last_copy_of_a_key_is_lost() {
+    let tables = "[auth]\nanonymous = \"admin\"\n[encryption]\nkey_file = \"root.key\"\n";
+    let cluster = Cluster::builder().regions(1).nodes(3).tables(tables).prepare().await;
+    let nodes = cluster.nodes();
+    let dir = nodes[0].certificates();
+    atoll(&["key", "init", "--dir", dir.to_str().unwrap()]).expect(0);
+    atoll(&["encryption", "new-key", dir.join("root.key").to_str().unwrap()]).expect(0);
+    join_all(nodes.iter().map(|node| node.start())).await;
+    run(&nodes[0], "kms create payroll").expect(0);
+    atoll(&["key", "init", "--add", "--dir", dir.to_str().unwrap()]).expect(0);
+    for node in nodes {
+        run(node, "config reload").expect(0);
+    }
+    let versions = fs::read_to_string(dir.join("auth.key")).unwrap();
+    fs::write(dir.join("auth.key"), versions.lines().last().unwrap()).unwrap();
+    nodes[2].stop().await;
+    nodes[2].start().await;
+    run(&nodes[2], "status").expect(1);
+    let verdict = run(&nodes[2], "node check stop us-east-2").expect(1).stdout;
+    assert!(verdict.contains("atoll kms reseal"), "{verdict}");
+    run(&nodes[1], "kms reseal").expect(0);
+    run(&nodes[0], "node check stop us-east-2 --wait").expect(0);
+
+    fs::remove_file(dir.join("root.key")).unwrap();
+    let verdict = run(&nodes[0], "node check stop us-east-2").expect(1).stdout;
+    assert!(verdict.contains("atoll encryption status"), "{verdict}");
+}

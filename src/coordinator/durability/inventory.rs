@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
+use crate::coordinator::encryption::EncryptionAdmin;
 use crate::coordinator::local_chunks::LocalChunks;
 use crate::health::checker::HealthChecker;
 use crate::model::chunk::ChunkId;
@@ -49,6 +50,8 @@ pub(crate) struct Inventory {
     /// `None` in a single-node region.
     pub(crate) raft: Option<RaftHandles>,
     pub(crate) local_chunks: Arc<LocalChunks>,
+    /// `None` if the node does not encrypt its data.
+    pub(crate) encryption: Option<Arc<dyn EncryptionAdmin>>,
 }
 
 impl Inventory {
@@ -80,8 +83,17 @@ impl Inventory {
                 let read = self.local_chunks.packs.region.shards.read(id, 0..len).await;
                 Ok(success(&!matches!(read, Ok(_) | Err(ShardError::Missing(_)))))
             }
+            DurabilityRequest::VerifyRootKey => Ok(success(&self.is_root_key_failing().await)),
         };
         response.unwrap_or_else(|error| encode_response(&Err::<(), RegionError>(error.into())))
+    }
+
+    async fn is_root_key_failing(&self) -> bool {
+        let Some(encryption) = &self.encryption else {
+            return false;
+        };
+        encryption.rewrap(false).await;
+        encryption.view().error.is_some()
     }
 
     fn local_report(&self) -> NodeReport {

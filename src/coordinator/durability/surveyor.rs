@@ -17,13 +17,13 @@ use crate::health::durability::DatedSurvey;
 use crate::model::consensus::NodeChange;
 use crate::model::durability::{Check, Intent};
 use crate::model::errors::RegionError;
-use crate::model::health::Subject;
+use crate::model::health::{Condition, Subject};
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementName;
 use crate::model::storage_report::DiskState;
 use crate::topology::counterparts::Counterparts;
-use crate::wire::durability::SurveyResult;
+use crate::wire::durability::{DurabilityRequest, SurveyResult};
 
 /// Time for which a status request waits for a new survey before it returns the previous result.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -175,6 +175,7 @@ impl Surveyor {
                 nodes.insert(node);
             }
         }
+        let mut all = Box::pin(self.check_keys(intent, &nodes)).await;
         let mut check = Check::new(intent, nodes);
         for (node, state) in states {
             match state {
@@ -183,7 +184,6 @@ impl Surveyor {
                 _ => check.add_disk(node),
             }
         }
-        let mut all = Vec::new();
         for (placement, surveyed) in self.survey_all(Some(&check)).await {
             let prefix = placement
                 .map(|name| format!("placement {name}: "))
@@ -195,6 +195,39 @@ impl Surveyor {
             }
         }
         Ok(all)
+    }
+
+    /// Returns the reasons why a running target may hold the last copy of a key in its memory.
+    async fn check_keys(&self, intent: Intent, targets: &BTreeSet<NodeId>) -> Vec<String> {
+        let mut reasons = Vec::new();
+        let reachable = self.inventory.reachable();
+        let running = targets & &reachable;
+        if intent == Intent::Retire || running.is_empty() {
+            return reasons;
+        }
+        let mut without_key = BTreeSet::new();
+        for node in reachable {
+            let report = self.inventory.report(node).await;
+            if report.is_some_and(|report| report.conditions.iter().any(Condition::is_missing_key)) {
+                without_key.insert(node);
+            }
+            if intent == Intent::Stop
+                && running.contains(&node)
+                && self.inventory.fails(node, DurabilityRequest::VerifyRootKey).await == Some(true)
+            {
+                reasons.push(format!(
+                    "{node} could not decrypt its data after a restart: see `atoll encryption status`"
+                ));
+            }
+        }
+        if !without_key.is_empty() {
+            for node in running.difference(&without_key) {
+                reasons.push(format!(
+                    "{node} has a version of auth.key that other nodes are missing: run `atoll kms reseal` against it"
+                ));
+            }
+        }
+        reasons
     }
 
     /// Returns the state of a disk. The disks of an unreachable node count as failed.

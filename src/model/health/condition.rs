@@ -19,7 +19,7 @@ pub enum Subject {
     Cold,
     Backups,
     Disks,
-    /// Access keys and policies.
+    /// Access keys, KMS keys and policies.
     Access,
 }
 
@@ -51,6 +51,12 @@ pub struct Condition {
 }
 
 impl Condition {
+    /// Returns whether the reporting node cannot decrypt some data.
+    #[must_use]
+    pub fn is_missing_key(&self) -> bool {
+        self.subject == Subject::Access && self.severity == Severity::Lost
+    }
+
     /// Adds the name of the affected placement, if any, to the summary.
     #[must_use]
     pub fn in_placement(mut self, placement: Option<PlacementName>) -> Self {

@@ -212,7 +212,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{database, namespaces, counters}, settings_store, confirmations, executor, compiled, upload_lock);
     let create_lock = Arc::default();
     let kms_keys = component!(KmsKeys:
-        node.{database, clock, namespaces, access, counters},
+        node.{database, clock, namespaces, access, conditions, counters},
         regions, settings_store, confirmations, executor, create_lock);
     let iam = component!(IamRecords: node.{clock}, executor);
     let access_keys = component!(AccessKeys:
@@ -237,7 +237,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let chunk_replicator = component!(ChunkReplicator:
         node.{identity, database, peers, nodes}, raft, local_chunks);
     let inventory = component!(Inventory:
-        node.{identity, database, peers, groups, health_checker}, raft, local_chunks);
+        node.{identity, database, peers, groups, health_checker}, raft, local_chunks, encryption);
     let surveyors = Arc::clone(&node.operations.surveyors);
     let surveyor = component!(Surveyor: node.{namespaces}, inventory, chunk_replicator, surveyors);
     let engines = Arc::clone(&node.operations.node_admins);
@@ -325,6 +325,7 @@ pub(crate) fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supe
     Arc::clone(&coordinator.departures).start(supervisor);
     if node.parent.is_none() {
         Arc::clone(&coordinator.access_keys).start(supervisor);
+        Arc::clone(&coordinator.kms_keys).start(supervisor);
         Arc::clone(&coordinator.upgrades).start(supervisor);
     }
     Arc::clone(&coordinator.usage_refresher).start(supervisor);

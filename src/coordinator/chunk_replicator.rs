@@ -172,7 +172,7 @@ impl ChunkReplicator {
         }
     }
 
-    async fn send_chunk_request<T: DeserializeOwned>(
+    pub(super) async fn send_chunk_request<T: DeserializeOwned>(
         &self,
         source: &ChunkSource,
         request: Bytes,

@@ -1,7 +1,7 @@
 //! Queries between nodes on behalf of a departure: version vectors behind a fence, chunks that
 //! exist only in a leaving region, and the writes that a removed region never shipped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
 
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
 use crate::coordinator::departures::Obstacles;
@@ -32,12 +33,15 @@ use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_regions::PeerRegions;
-use crate::wire::requests::{DepartureRequest, PeerRequest, decode_response, encode_response};
+use crate::wire::requests::{ChunkRequest, DepartureRequest, PeerRequest, decode_response, encode_response};
 
 /// Timeout for one query. Draining a partition can take as long as a leader election.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a progress query, which an operator is waiting for.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time that the latest writes get to reach the other regions during a check.
+const SHIPPING_TIMEOUT: Duration = Duration::from_secs(2);
+const SHIPPING_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Size of encoded commits at which a page of unshipped writes ends. Small changes are about ten
 /// times as large in JSON.
 const EXPORT_PAGE_BYTES: usize = 256 * 1024;
@@ -49,6 +53,22 @@ pub(crate) struct UnshippedRange {
     pub(crate) last: Dot,
     /// The commits of the range. Empty if they have been truncated from the log.
     pub(crate) commits: Vec<EncodedCommit>,
+}
+
+/// Returns whether `vectors` include all changes in `required`.
+fn covers(vectors: &RegionVectors, required: &RegionVectors) -> bool {
+    required.iter().all(|(partition, required)| {
+        required.is_empty() || vectors.get(partition).is_some_and(|vector| vector.covers_all(required))
+    })
+}
+
+/// Pauses before the next query, or fails with `reason` after the deadline.
+async fn wait_for_shipping(deadline: Instant, reason: String) -> Result<(), RegionError> {
+    if Instant::now() >= deadline {
+        return Err(RegionError::unavailable(reason));
+    }
+    sleep(SHIPPING_POLL_INTERVAL).await;
+    Ok(())
 }
 
 /// Sends and serves [`DepartureRequest`]s.
@@ -211,17 +231,7 @@ impl DepartureSurvey {
         let in_use = self.chunk_replicator.in_use_in_region(chunks).await?;
         let (mut unshipped, mut behind) = (BTreeSet::new(), None);
         for region in list.voters().filter(|region| *region != self.identity.region) {
-            let mut missing: Vec<ChunkId> = in_use.iter().copied().collect();
-            for connection in self.peers.connections(&region) {
-                if missing.is_empty() {
-                    break;
-                }
-                let source = ChunkSource::Link(connection);
-                let present = self.chunk_replicator.probe_chunks(&source, &missing).await;
-                // A node that does not respond counts as having none of the chunks.
-                let mut present = present.unwrap_or_default().into_iter();
-                missing.retain(|_| present.next() != Some(true));
-            }
+            let missing = self.missing_in(region, in_use.iter().copied().collect()).await;
             if !missing.is_empty() {
                 behind = Some((region, missing.len()));
             }
@@ -229,6 +239,55 @@ impl DepartureSurvey {
         }
         *chunks = unshipped.into_iter().collect();
         Ok(behind)
+    }
+
+    /// Returns the chunks of which `region` has no copy, or only the first of several copies.
+    async fn missing_in(&self, region: RegionId, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
+        let mut copies = BTreeMap::<ChunkId, usize>::new();
+        let mut wanted = BTreeSet::new();
+        for connection in self.peers.connections(&region) {
+            if chunks.is_empty() {
+                break;
+            }
+            let source = ChunkSource::Link(connection);
+            let request = PeerRequest::Chunks(ChunkRequest::Missing(chunks.clone())).encode();
+            let missing = self.chunk_replicator.send_chunk_request::<Vec<ChunkId>>(&source, request);
+            // A node that does not respond counts as having none of the chunks.
+            let Ok(missing) = missing.await else { continue };
+            wanted.extend(missing);
+            let present = self.chunk_replicator.probe_chunks(&source, &chunks).await;
+            for (id, is_present) in chunks.iter().zip(present.unwrap_or_default()) {
+                *copies.entry(*id).or_default() += usize::from(is_present);
+            }
+            chunks.retain(|id| copies.get(id).is_none_or(|count| *count < 2));
+        }
+        chunks.retain(|id| copies.get(id) != Some(&1) || wanted.contains(id));
+        chunks
+    }
+
+    /// Checks that every other voter has the changes and the chunks that this region has now.
+    pub(super) async fn check_shipped(&self) -> Result<(), RegionError> {
+        let list = self.peers.list();
+        let local = self.drained_vectors(list.epoch()).await?;
+        let voters: Vec<RegionId> = list.voters().collect();
+        for region in voters {
+            let deadline = Instant::now() + SHIPPING_TIMEOUT;
+            while !covers(&self.vectors(region, list.epoch()).await?, &local) {
+                wait_for_shipping(deadline, format!("{region} has yet to apply changes that this region has")).await?;
+            }
+        }
+        let mut after = None;
+        loop {
+            let mut page = self.stored_chunks(after).await?;
+            let deadline = Instant::now() + SHIPPING_TIMEOUT;
+            while let Some((region, count)) = self.retain_unshipped(list, &mut page.ids).await? {
+                wait_for_shipping(deadline, format!("{region} has yet to fetch at least {count} object chunks")).await?;
+            }
+            after = page.next;
+            if after.is_none() {
+                return Ok(());
+            }
+        }
     }
 
     /// Returns the first range of unshipped changes in `partition` that follows `after`, from the

@@ -239,3 +239,35 @@ async fn node_list_reports_missing_object_data_as_rebuilding() {
     assert_eq!(list().await["rebuilding"], true);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_node_of_a_region_may_stop_once_other_regions_have_its_data() {
+    let builder = TestCluster::builder().region("eu", 1).region("us", 1);
+    let cluster = builder.start_with_bucket().await;
+    let node = cluster.node("us-1");
+    upload(node, "photos").await;
+    until(async || verdict(node, "stop", "us-1").await["safe"] == true).await;
+    assert_eq!(verdict(node, "destroy", "us-1").await["safe"], false);
+    cluster.disk("eu-1").chunks.clear();
+    let reasons = verdict(node, "stop", "us-1").await["reasons"].to_string();
+    assert!(reasons.contains("eu has yet to fetch"), "{reasons}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn decommission_waits_for_a_second_copy_in_the_remaining_region() {
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    upload(cluster.node("us-1"), "photos").await;
+    let has_chunks = |node: &ClusterNode| !node.disk.chunks.ids().is_empty();
+    until(async || cluster.nodes().iter().all(has_chunks)).await;
+    cluster.disk("eu-2").chunks.clear();
+    cluster.disk("eu-3").chunks.clear();
+    let eu = cluster.node("eu-1");
+    eu.write("POST /v1/cluster/regions/us/decommission", "").await;
+    wait_until("the decommission is held", async || {
+        let region = eu.request_ok("GET /v1/cluster/regions/us", "").await.json();
+        check(region["waiting_for"].to_string().contains("yet to fetch"), region)
+    })
+    .await;
+    cluster.stop().await;
+}

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
+use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::durability::census::{Census, CensusError};
 use crate::coordinator::durability::inventory::Inventory;
 use crate::health::durability::DatedSurvey;
@@ -41,6 +42,7 @@ pub(crate) struct Surveyor {
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) inventory: Arc<Inventory>,
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
+    pub(crate) departure_survey: Arc<DepartureSurvey>,
     /// Empty in a placement engine.
     pub(crate) surveyors: Arc<Counterparts<Surveyor>>,
 }
@@ -56,12 +58,16 @@ impl Surveyor {
                 }
                 let started_at = Instant::now();
                 match Census::run(&self.inventory, &self.chunk_replicator, &excluded, check.clone()).await {
-                    Ok((result, reasons)) => {
+                    Ok((result, mut reasons)) => {
                         let result = Arc::new(result);
                         self.publish(DatedSurvey {
                             result: Arc::clone(&result),
                             started_at,
                         });
+                        if check.as_ref().is_some_and(|check| self.relies_on_other_regions(check, &result)) {
+                            let shipped = Box::pin(self.departure_survey.check_shipped()).await;
+                            reasons = shipped.err().iter().map(ToString::to_string).collect();
+                        }
                         return Ok((result, reasons));
                     }
                     Err(CensusError::NodeFailed(node)) => excluded.insert(node),
@@ -70,6 +76,19 @@ impl Surveyor {
             }
         };
         survey.boxed()
+    }
+
+    /// Returns whether a check targets the region's only node, and there are enough other regions to
+    /// take the place of other nodes.
+    fn relies_on_other_regions(&self, check: &Check, result: &SurveyResult) -> bool {
+        let node = self.inventory.identity.node;
+        let others = self.inventory.peers.voters().len();
+        let has_enough = match check.intent_for(node) {
+            Some(Intent::Stop) => others >= 1,
+            Some(Intent::Destroy) => others >= 2 && result.lost.is_empty() && result.unavailable.is_empty(),
+            Some(Intent::Retire) | None => false,
+        };
+        has_enough && result.staying == BTreeSet::from([node]) && result.nodes == result.staying
     }
 
     /// Stores a survey for health reports, and starts any repair of stripes without delay.

@@ -67,6 +67,12 @@ impl Check {
         self.stores.insert(node);
     }
 
+    /// Returns the operation that is planned for a node or its disks, if any.
+    #[must_use]
+    pub fn intent_for(&self, node: NodeId) -> Option<Intent> {
+        self.stores.contains(&node).then_some(self.intent)
+    }
+
     /// Adds a disk that cannot be read.
     pub fn add_failed_disk(&mut self) {
         self.has_unknown_target = true;

@@ -238,8 +238,11 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, database, peers, nodes}, raft, local_chunks);
     let inventory = component!(Inventory:
         node.{identity, database, peers, groups, health_checker}, raft, local_chunks, encryption);
+    let obstacles = Arc::default();
+    let departure_survey = component!(DepartureSurvey:
+        node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
     let surveyors = Arc::clone(&node.operations.surveyors);
-    let surveyor = component!(Surveyor: node.{namespaces}, inventory, chunk_replicator, surveyors);
+    let surveyor = component!(Surveyor: node.{namespaces}, inventory, chunk_replicator, departure_survey, surveyors);
     let engines = Arc::clone(&node.operations.node_admins);
     let node_admin = component!(NodeAdmin:
         node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs, surveyor);
@@ -257,9 +260,6 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let placement_admin = component!(PlacementAdmin:
         node.{identity, peers, namespaces}, membership, global_quorum, placement_listeners);
     let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub});
-    let obstacles = Arc::default();
-    let departure_survey = component!(DepartureSurvey:
-        node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
     let departures = component!(Departures:
         node.{identity, clock, local_replica, peers, groups, partitions},
         membership, handovers, executor, departure_survey, surveyor);

@@ -1,8 +1,8 @@
 //! Reads the packs in the cold store to detect corruption before a client needs them.
 //!
-//! A cursor moves around the ring of pack IDs at least once per `cold_scrub_period_ms`. It starts at
-//! a position that is derived from the time, so a restarted node continues without stored state. A
-//! wrong clock only changes the order in which packs are read.
+//! A cursor moves around the ring of pack IDs at least once per `cold_scrub_period_ms`. Its position
+//! is stored, so a restarted node makes up for its downtime. Without a stored position, the cursor is
+//! derived from the time. A wrong clock causes at most one additional pass for each jump.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,11 +11,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
+use crate::model::hlc::WallTime;
 use crate::model::pack::{Pack, PackId};
 use crate::model::storage_class::Tier;
 use crate::packs::reader::PackReader;
 use crate::ports::clock::Clock as _;
+use crate::ports::store::{Durability, Family, WriteSet};
 use crate::supervision::{Activity, Failure, Next, Worker, external};
+use crate::wire::keys::meta;
 
 /// Minimum size that a run reads, so that a small cold store is verified more than once per period.
 /// At the default interval, this amounts to 11 GiB per month.
@@ -35,21 +39,39 @@ pub(super) struct ColdScrubber {
     /// The last pack ID that has been passed.
     cursor: PackId,
     /// Start of the last run that covered its share of the ring.
-    covered_at: Instant,
+    covered_at: WallTime,
+}
+
+/// Returns the cursor and the covered time with which a scrubber starts.
+fn resume(stored: Option<Vec<u8>>, previous_run: WallTime, period: Duration) -> (PackId, WallTime) {
+    let progress = stored.and_then(|bytes| meta::decode_cold_scrub(&bytes).ok());
+    progress.unwrap_or_else(|| {
+        let phase = Duration::from_millis(previous_run.as_millis() % period.as_millis() as u64);
+        (PackId(ring_share(phase, period)), previous_run)
+    })
 }
 
 impl ColdScrubber {
     pub(super) fn new(reader: Arc<PackReader>) -> Self {
-        let options = &reader.region.options;
-        let period = options.cold_scrub_period;
-        let phase_ms = reader.region.clock.now().as_millis() % period.as_millis() as u64;
-        let position = ring_share(Duration::from_millis(phase_ms), period);
-        // The previous process may have stopped just before its next run.
-        let overlap = ring_share(options.scrub_interval, period);
+        let region = &reader.region;
+        let stored = region.database.store.get(Family::Meta, &meta::cold_scrub());
+        let previous_run = region.clock.now().minus(region.options.scrub_interval);
+        let (cursor, covered_at) = resume(stored.ok().flatten(), previous_run, region.options.cold_scrub_period);
         Self {
             reader,
-            cursor: PackId(position.wrapping_sub(overlap)),
-            covered_at: Instant::now(),
+            cursor,
+            covered_at,
+        }
+    }
+
+    /// Stores the progress. If the write is lost, some packs are read twice.
+    fn save(&self) {
+        let region = &self.reader.region;
+        if region.levels.active() >= FeatureLevel::V3 {
+            let progress = meta::encode_cold_scrub(self.cursor, self.covered_at);
+            let mut set = WriteSet::new();
+            set.put(Family::Meta, &meta::cold_scrub(), &progress);
+            drop(region.database.submit(set, Durability::Deferred));
         }
     }
 
@@ -88,8 +110,9 @@ impl ColdScrubber {
 
     async fn scrub(&mut self, activity: &Activity) -> Result<(), RegionError> {
         let region = Arc::clone(&self.reader.region);
-        let started = Instant::now();
-        let share = ring_share(started - self.covered_at, region.options.cold_scrub_period);
+        let started = region.clock.now();
+        let elapsed = Duration::from_millis(started.millis_since(self.covered_at));
+        let share = ring_share(elapsed, region.options.cold_scrub_period);
         let first = self.cursor.0.wrapping_add(1);
         let mut covered = None;
         let mut bytes = 0;
@@ -116,6 +139,7 @@ impl ColdScrubber {
                     if result.is_err() {
                         self.reader.is_in_cold_store(pack.id).await?;
                     }
+                    self.save();
                     activity.set_progress(bytes, None);
                     region.throttle(read_started).await;
                 }
@@ -124,6 +148,7 @@ impl ColdScrubber {
             }
         }
         self.covered_at = started;
+        self.save();
         result
     }
 }
@@ -134,5 +159,20 @@ impl Worker for ColdScrubber {
             Box::pin(self.scrub(activity)).await.map_err(external)?;
         }
         Ok(Next::Scheduled)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn downtime_does_not_move_the_cursor() {
+        let period = Duration::from_secs(100);
+        let stopped_at = WallTime::from_millis(10_000);
+        let now = WallTime::from_millis(50_000);
+        let stored = meta::encode_cold_scrub(PackId(7), stopped_at);
+        assert_eq!(resume(Some(stored), now, period), (PackId(7), stopped_at));
+        assert_eq!(resume(None, now, period), (PackId(u64::MAX / 2), now));
     }
 }

@@ -7,6 +7,7 @@ use crate::model::access::AccessKeyId;
 use crate::model::erasure::ErasureId;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, PartitionId, RegionId};
+use crate::model::pack::PackId;
 use crate::model::steady_time::Checkpoint;
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::KeyReader;
@@ -114,6 +115,30 @@ pub fn decode_steady_time(bytes: &[u8]) -> Result<Checkpoint, DecodeError> {
     let time = WallTime::from_micros(u64::from_be_bytes(reader.array()?));
     let waited = Duration::from_secs(u64::from_be_bytes(reader.array()?));
     Ok(Checkpoint { time, waited })
+}
+
+const COLD_SCRUB_TAG: u8 = 0x28;
+
+/// Returns the key of this node's progress in scrubbing the cold store. Written from feature level 3.
+#[must_use]
+pub fn cold_scrub() -> [u8; 1] {
+    [COLD_SCRUB_TAG]
+}
+
+/// Encodes the last pack that the scrubber has passed, and the time up to which its work is done.
+#[must_use]
+pub fn encode_cold_scrub(cursor: PackId, covered_at: WallTime) -> Vec<u8> {
+    [cursor.0, covered_at.as_micros()].map(u64::to_be_bytes).concat()
+}
+
+/// Decodes the output of [`encode_cold_scrub`].
+///
+/// # Errors
+/// [`DecodeError`] if the input is too short.
+pub fn decode_cold_scrub(bytes: &[u8]) -> Result<(PackId, WallTime), DecodeError> {
+    let mut reader = KeyReader::new("the progress of the cold scrubber", bytes);
+    let cursor = PackId(u64::from_be_bytes(reader.array()?));
+    Ok((cursor, WallTime::from_micros(u64::from_be_bytes(reader.array()?))))
 }
 
 const EXPELLED_TAG: u8 = 0x08;
@@ -262,6 +287,9 @@ mod tests {
         assert!(decode_paused_link(b"\x04").is_err());
         assert!(decode_paused_link(b"\x04EU").is_err());
         assert_eq!(closed_timestamp_floor(), [6]);
+        assert_eq!(cold_scrub(), [0x28]);
+        let progress = encode_cold_scrub(PackId(1), WallTime::from_micros(2));
+        assert_eq!(progress, [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2]);
         assert_eq!(expelled(), [8]);
         assert_eq!(fenced(), [0x10]);
         assert_eq!(split_level(), [11]);

@@ -43,8 +43,8 @@ pub(super) struct ColdScrubber {
 }
 
 /// Returns the cursor and the covered time with which a scrubber starts.
-fn resume(stored: Option<Vec<u8>>, previous_run: WallTime, period: Duration) -> (PackId, WallTime) {
-    let progress = stored.and_then(|bytes| meta::decode_cold_scrub(&bytes).ok());
+fn resume(stored: Option<&[u8]>, previous_run: WallTime, period: Duration) -> (PackId, WallTime) {
+    let progress = stored.and_then(|bytes| meta::decode_cold_scrub(bytes).ok());
     progress.unwrap_or_else(|| {
         let phase = Duration::from_millis(previous_run.as_millis() % period.as_millis() as u64);
         (PackId(ring_share(phase, period)), previous_run)
@@ -55,8 +55,9 @@ impl ColdScrubber {
     pub(super) fn new(reader: Arc<PackReader>) -> Self {
         let region = &reader.region;
         let stored = region.database.store.get(Family::Meta, &meta::cold_scrub());
+        let stored = stored.unwrap_or_default();
         let previous_run = region.clock.now().minus(region.options.scrub_interval);
-        let (cursor, covered_at) = resume(stored.ok().flatten(), previous_run, region.options.cold_scrub_period);
+        let (cursor, covered_at) = resume(stored.as_deref(), previous_run, region.options.cold_scrub_period);
         Self {
             reader,
             cursor,
@@ -172,7 +173,7 @@ mod tests {
         let stopped_at = WallTime::from_millis(10_000);
         let now = WallTime::from_millis(50_000);
         let stored = meta::encode_cold_scrub(PackId(7), stopped_at);
-        assert_eq!(resume(Some(stored), now, period), (PackId(7), stopped_at));
+        assert_eq!(resume(Some(&stored[..]), now, period), (PackId(7), stopped_at));
         assert_eq!(resume(None, now, period), (PackId(u64::MAX / 2), now));
     }
 }

@@ -293,12 +293,20 @@ async fn rolling_restart_stops_before_the_last_copy_of_a_key_is_lost() {
     let tables = "[auth]\nanonymous = \"admin\"\n[encryption]\nkey_file = \"root.key\"\n";
     let cluster = Cluster::builder().regions(1).nodes(3).tables(tables).prepare().await;
     let nodes = cluster.nodes();
-    let dir = nodes[0].certificates();
+    let dir = nodes[2].certificates();
+    let distribute = |file: &str| {
+        for node in &nodes[..2] {
+            fs::copy(dir.join(file), node.certificates().join(file)).unwrap();
+        }
+    };
     atoll(&["key", "init", "--dir", dir.to_str().unwrap()]).expect(0);
     atoll(&["encryption", "new-key", dir.join("root.key").to_str().unwrap()]).expect(0);
+    distribute("auth.key");
+    distribute("root.key");
     join_all(nodes.iter().map(|node| node.start())).await;
     run(&nodes[0], "kms create payroll").expect(0);
     atoll(&["key", "init", "--add", "--dir", dir.to_str().unwrap()]).expect(0);
+    distribute("auth.key");
     for node in nodes {
         run(node, "config reload").expect(0);
     }
@@ -312,7 +320,7 @@ async fn rolling_restart_stops_before_the_last_copy_of_a_key_is_lost() {
     run(&nodes[1], "kms reseal").expect(0);
     run(&nodes[0], "node check stop us-east-2 --wait").expect(0);
 
-    fs::remove_file(dir.join("root.key")).unwrap();
+    fs::remove_file(nodes[1].certificates().join("root.key")).unwrap();
     let verdict = run(&nodes[0], "node check stop us-east-2").expect(1).stdout;
     assert!(verdict.contains("atoll encryption status"), "{verdict}");
 }

@@ -14,6 +14,7 @@ import time
 
 TIMEOUT_SECONDS = 180
 PODS = ["us-east-1", "us-east-2", "us-east-3"]
+CHECK = "us-east-check"
 # Keeps a deleted pod in the Terminating state until the test completes the deletion.
 FINALIZER = '{"metadata": {"finalizers": ["atoll.test/kubelet"]}}'
 
@@ -126,10 +127,31 @@ def install(chart):
         set_ready(name, True)
 
 
+def upgrade(chart, values, checked_nodes, phase):
+    """Runs an upgrade whose node check ends in `phase`, and returns whether Helm succeeded."""
+    ready = ("get", "statefulset", "us-east", "--output=jsonpath={.status.readyReplicas}")
+    wait_until("the region has ready pods", lambda: kubectl(*ready).stdout)
+    command = ("helm", "upgrade", "atoll", chart, "--namespace=store", "--reuse-values",
+               f"--set={values}")
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as helm:
+        wait_until("the node check starts", lambda: CHECK in pods())
+        arguments = kubectl("get", "pod", CHECK, "--output=jsonpath={.spec.containers[0].args[*]}")
+        kubectl("patch", "pod", CHECK, "--subresource=status", "--patch",
+                json.dumps({"status": {"phase": phase}}))
+    assert f"node check stop {' '.join(checked_nodes)} --wait" in arguments.stdout, arguments.stdout
+    kubectl("delete", "pod", CHECK, "--ignore-not-found")
+    return helm.returncode == 0
+
+
+def test_failed_node_check_prevents_a_scale_down(chart):
+    assert not upgrade(chart, "regions[0].id=us-east,regions[0].nodes=1", PODS[1:], "Failed")
+    replicas = kubectl("get", "statefulset", "us-east", "--output=jsonpath={.spec.replicas}")
+    assert replicas.stdout == "3" and not stopping()
+
+
 def test_update_waits_for_a_pod_that_is_down(chart):
     set_ready(PODS[0], False)
-    run("helm", "upgrade", "atoll", chart, "--namespace=store", "--reuse-values",
-        "--set=image.tag=next")
+    assert upgrade(chart, "image.tag=next", PODS[2:], "Succeeded")
     expect_update_waits(PODS[2])
     set_ready(PODS[0], True)
     replace(PODS[2])
@@ -177,7 +199,8 @@ def main(chart):
             start_control_plane(directory, start)
             install(chart)
             # Each test continues from the state that the previous test left.
-            for test in (test_update_waits_for_a_pod_that_is_down,
+            for test in (test_failed_node_check_prevents_a_scale_down,
+                         test_update_waits_for_a_pod_that_is_down,
                          test_update_pauses_when_a_pod_is_evicted_halfway,
                          test_a_pod_that_is_down_can_be_updated,
                          test_policy_works_after_reinstalling):

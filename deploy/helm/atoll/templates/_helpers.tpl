@@ -117,3 +117,54 @@ trusted = {{ toJson . }}
 {{ . }}
 {{- end }}
 {{- end }}
+
+{{/* Spec of a pod that runs one CLI command as an admin. Takes .root, .secret and .args. */}}
+{{- define "atoll.command" -}}
+{{- $secret := .secret }}
+{{- $args := .args }}
+{{- with .root }}
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  {{- with .Values.imagePullSecrets }}
+  imagePullSecrets: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- with .Values.tolerations }}
+  tolerations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    runAsGroup: 10001
+    fsGroup: 10001
+    seccompProfile: {type: RuntimeDefault}
+  containers:
+    - name: atoll
+      image: {{ include "atoll.image" . }}
+      imagePullPolicy: {{ .Values.image.pullPolicy }}
+      args: {{ concat $args (list "--auth-key" "/run/secrets/atoll/auth.key") | toJson }}
+      {{- with include "atoll.authority" . }}
+      env: [{name: ATOLL_CA, value: {{ . | quote }}}]
+      {{- end }}
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      volumeMounts:
+        - {name: secrets, mountPath: /run/secrets/atoll, readOnly: true}
+        {{- if include "atoll.authority" . }}
+        - {name: https, mountPath: /run/secrets/https, readOnly: true}
+        {{- end }}
+  volumes:
+    - name: secrets
+      secret:
+        secretName: {{ $secret | quote }}
+        defaultMode: 0440
+        items: [{key: auth.key, path: auth.key}]
+    {{- if include "atoll.authority" . }}
+    - name: https
+      secret:
+        secretName: {{ .Values.https.secret | quote }}
+        items: [{key: {{ .Values.https.authority | quote }}, path: {{ .Values.https.authority | quote }}}]
+    {{- end }}
+{{- end }}
+{{- end }}

@@ -9,6 +9,9 @@ metadata:
   labels:
     {{- include "atoll.labels" $ | nindent 4 }}
     atoll/region: {{ $region.id | quote }}
+  annotations:
+    # The endpoint for nodecheck.yaml at the next upgrade, which may change the scheme.
+    atoll/endpoint: {{ printf "%s://%s:8101" (include "atoll.scheme" $) $region.id | quote }}
 spec:
   serviceName: {{ printf "%s-nodes" $region.id | quote }}
   replicas: {{ $region.nodes }}

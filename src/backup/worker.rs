@@ -189,7 +189,9 @@ impl ArchiveWorker {
     /// Records the outcome of a round of archiving.
     fn set_failures(&mut self, failures: u32) {
         let is_current = self.manifest().is_some_and(has_restore_point);
-        self.backups.conditions.set_backup(self.config.name, Some(is_current));
+        self.backups
+            .conditions
+            .set_backup(self.config.name, Some(is_current));
         self.failures = failures;
         self.report("written", failures >= FAILURES_REPORTED);
     }

@@ -58,7 +58,10 @@ pub(crate) struct UnshippedRange {
 /// Returns whether `vectors` include all changes in `required`.
 fn covers(vectors: &RegionVectors, required: &RegionVectors) -> bool {
     required.iter().all(|(partition, required)| {
-        required.is_empty() || vectors.get(partition).is_some_and(|vector| vector.covers_all(required))
+        required.is_empty()
+            || vectors
+                .get(partition)
+                .is_some_and(|vector| vector.covers_all(required))
     })
 }
 
@@ -251,7 +254,9 @@ impl DepartureSurvey {
             }
             let source = ChunkSource::Link(connection);
             let request = PeerRequest::Chunks(ChunkRequest::Missing(chunks.clone())).encode();
-            let missing = self.chunk_replicator.send_chunk_request::<Vec<ChunkId>>(&source, request);
+            let missing = self
+                .chunk_replicator
+                .send_chunk_request::<Vec<ChunkId>>(&source, request);
             // A node that does not respond counts as having none of the chunks.
             let Ok(missing) = missing.await else { continue };
             wanted.extend(missing);
@@ -273,7 +278,11 @@ impl DepartureSurvey {
         for region in voters {
             let deadline = Instant::now() + SHIPPING_TIMEOUT;
             while !covers(&self.vectors(region, list.epoch()).await?, &local) {
-                wait_for_shipping(deadline, format!("{region} has yet to apply changes that this region has")).await?;
+                wait_for_shipping(
+                    deadline,
+                    format!("{region} has yet to apply changes that this region has"),
+                )
+                .await?;
             }
         }
         let mut after = None;
@@ -281,7 +290,11 @@ impl DepartureSurvey {
             let mut page = self.stored_chunks(after).await?;
             let deadline = Instant::now() + SHIPPING_TIMEOUT;
             while let Some((region, count)) = self.retain_unshipped(list, &mut page.ids).await? {
-                wait_for_shipping(deadline, format!("{region} has yet to fetch at least {count} object chunks")).await?;
+                wait_for_shipping(
+                    deadline,
+                    format!("{region} has yet to fetch at least {count} object chunks"),
+                )
+                .await?;
             }
             after = page.next;
             if after.is_none() {

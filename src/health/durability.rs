@@ -188,7 +188,10 @@ impl DurabilityReport {
             let Condition { summary, remedy, .. } = condition.in_placement(placement);
             self.problems.push(HealthProblem { summary, remedy });
         }
-        self.add_backups(placement, checker.conditions.intact_backups().or(view.intact_backups));
+        self.add_backups(
+            placement,
+            checker.conditions.intact_backups().or(view.intact_backups),
+        );
     }
 
     /// Counts the failures of whole stores. The live data is one copy, and each backup is another.

@@ -192,7 +192,10 @@ async fn idle_node_stays_healthy_until_its_object_disks_are_full() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn undetected_corruption_blocks_destroying_the_last_intact_copy() {
-    for (nodes, tables) in [(3, ""), (4, "[storage]\npack_after_ms = 0\npack_interval_ms = 100")] {
+    for (nodes, tables) in [
+        (3, ""),
+        (4, "[storage]\npack_after_ms = 0\npack_interval_ms = 100"),
+    ] {
         let builder = TestCluster::builder().region("us", nodes).partitions(1);
         let cluster = builder.tables(tables).start_with_bucket().await;
         upload(&cluster[0], "photos").await;

@@ -305,7 +305,7 @@ impl Membership {
         if is_removed && !was_removed {
             let region = self.consensus.region;
             tracing::error!(%region, own = %self.consensus.local_id, "this node was removed from its region and no longer serves requests: stop it; \
-                 to add it again, first empty its data directory");
+                 to add it again, first move its data directory aside");
         }
     }
 

@@ -291,7 +291,12 @@ async fn killed_node_is_unreachable_after_its_removal() {
 #[ignore = "restarts a node and waits for two checks of its keys"]
 async fn rolling_restart_stops_before_the_last_copy_of_a_key_is_lost() {
     let tables = "[auth]\nanonymous = \"admin\"\n[encryption]\nkey_file = \"root.key\"\n";
-    let cluster = Cluster::builder().regions(1).nodes(3).tables(tables).prepare().await;
+    let cluster = Cluster::builder()
+        .regions(1)
+        .nodes(3)
+        .tables(tables)
+        .prepare()
+        .await;
     let nodes = cluster.nodes();
     let dir = nodes[2].certificates();
     let distribute = |file: &str| {

@@ -64,7 +64,10 @@ impl Surveyor {
                             result: Arc::clone(&result),
                             started_at,
                         });
-                        if check.as_ref().is_some_and(|check| self.relies_on_other_regions(check, &result)) {
+                        if check
+                            .as_ref()
+                            .is_some_and(|check| self.relies_on_other_regions(check, &result))
+                        {
                             let shipped = Box::pin(self.departure_survey.check_shipped()).await;
                             reasons = shipped.err().iter().map(ToString::to_string).collect();
                         }
@@ -143,7 +146,11 @@ impl Surveyor {
         let is_complete = |DatedSurvey { result, .. }: DatedSurvey| {
             result.nodes == self.inventory.reachable()
                 && result.staying == self.inventory.staying()
-                && result.findings.tallies.values().all(|tally| tally.rebuilding == 0)
+                && result
+                    .findings
+                    .tallies
+                    .values()
+                    .all(|tally| tally.rebuilding == 0)
         };
         let survey = self.inventory.health_checker.durability.survey();
         let placements = self.surveyors.running();

@@ -242,7 +242,8 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let departure_survey = component!(DepartureSurvey:
         node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
     let surveyors = Arc::clone(&node.operations.surveyors);
-    let surveyor = component!(Surveyor: node.{namespaces}, inventory, chunk_replicator, departure_survey, surveyors);
+    let surveyor =
+        component!(Surveyor: node.{namespaces}, inventory, chunk_replicator, departure_survey, surveyors);
     let engines = Arc::clone(&node.operations.node_admins);
     let node_admin = component!(NodeAdmin:
         node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs, surveyor);

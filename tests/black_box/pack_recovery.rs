@@ -3,15 +3,20 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
+use atoll::config::ClusterConfig;
+use atoll::node::load_cipher;
 use atoll::ports::store::{Durability, Family, Store as _, WriteSet};
-use atoll::storage::{RocksConfig, RocksStore};
+use atoll::storage::{RocksConfig, RocksStore, partition};
+use atoll::wire::keys::packs::full_range;
 use futures_util::future::join_all;
 
 use crate::harness::{Cluster, CommandOutput, atoll, check, free_port, wait_until};
 use crate::nodes::wait_until_writable;
 use crate::rollbacks::copy_directory;
+use crate::targets::{s3_target, start_store};
 
 const TABLES: &str = "[storage]\npack_after_ms = 600000\npack_interval_ms = 500\n\
                       [objects]\nlifecycle_day_ms = 4000\ngarbage_grace_ms = 4000\n";
@@ -94,19 +99,24 @@ async fn start(tables: &str) -> Cluster {
         node.edit_config(|text| text.replace("pack_after_ms = 600000", "pack_after_ms = 200"));
     }
     start_nodes(&cluster).await;
+    wait_until_packed(&cluster).await;
+    cluster
+}
+
+async fn wait_until_packed(cluster: &Cluster) {
     wait_until("the replicas are released", async || {
         let mut pages = Vec::new();
         for node in cluster.nodes() {
             pages.push(node.call("GET", "/metrics", "").await.text());
         }
-        let is_zero = |line: &str| line.starts_with("atoll_chunks_bytes") && line.ends_with(" 0");
-        check(
-            pages.iter().all(|page| page.lines().any(is_zero)),
-            "replicas remain",
-        )
+        let lines = pages.iter().flat_map(|page| page.lines());
+        let sizes: Vec<_> = lines
+            .filter(|line| line.starts_with("atoll_chunks_bytes"))
+            .collect();
+        let is_packed = !sizes.is_empty() && sizes.iter().all(|line| line.ends_with(" 0"));
+        check(is_packed, "replicas remain")
     })
     .await;
-    cluster
 }
 
 async fn start_nodes(cluster: &Cluster) {
@@ -155,6 +165,77 @@ async fn one_command_rebuilds_a_catalog_that_was_destroyed_on_every_node() {
         .expect_stderr(&["0 lost, 0 unknown"]);
     (0..OBJECTS).for_each(|number| read(&cluster, number).unwrap());
     cluster.stop_and_verify().await;
+}
+
+/// Deletes or overwrites all entries in the encrypted catalogs of stopped nodes and their placements.
+async fn destroy_catalogs(cluster: &Cluster, replacement: Option<&[u8]>) {
+    for node in cluster.nodes() {
+        let encryption = ClusterConfig::load(&node.config()).unwrap().encryption.unwrap();
+        let cipher = load_cipher(&encryption, &node.data(), &node.certificates())
+            .await
+            .unwrap();
+        let cipher = Some(cipher);
+        let copies = fs::read_dir(node.data().join("placements")).unwrap();
+        for data in copies.map(|copy| copy.unwrap().path()).chain([node.data()]) {
+            let (store, _) = RocksStore::open_with(&data, RocksConfig::default(), cipher.clone()).unwrap();
+            let mut set = WriteSet::new();
+            partition::scan(&store, Family::Packs, &full_range(), |key, _| {
+                match replacement {
+                    Some(value) => set.put(Family::Packs, key, value),
+                    None => set.delete(Family::Packs, key),
+                }
+                Ok(ControlFlow::Continue(()))
+            })
+            .unwrap();
+            assert!(!set.is_empty());
+            store.write(&[set], Durability::Synced).unwrap();
+        }
+        node.edit_config(|text| text.replace("pack_interval_ms = 500\n", ""));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts a three-node region three times"]
+async fn rebuild_covers_placements_cold_data_encryption_and_corrupt_entries() {
+    let (store, port) = start_store().await;
+    let cold = s3_target(&store, port, "cold");
+    let cluster = start(&format!(
+        "[region.cold]\n{cold}{TABLES}[encryption]\nkey_file = 'root.key'\n"
+    ))
+    .await;
+    run(
+        &cluster,
+        &["placement", "create", "home", "us-east", "--partitions", "1"],
+    )
+    .expect(0);
+    run(&cluster, &["bucket", "create", "placed", "--placement", "home"]).expect(0);
+    let file = cluster.dir().join("object");
+    let file = file.to_str().unwrap();
+    let objects = [
+        ("photos/cold", "GLACIER_IR"),
+        ("placed/cold", "GLACIER_IR"),
+        ("placed/hot", "STANDARD"),
+    ];
+    for (number, (name, class)) in (OBJECTS..).zip(objects) {
+        fs::write(file, content(number)).unwrap();
+        run(&cluster, &["object", "put", file, name, "--storage-class", class]).expect(0);
+    }
+    wait_until_packed(&cluster).await;
+    for replacement in [None, Some(&b"corrupt"[..])] {
+        stop_nodes(&cluster).await;
+        destroy_catalogs(&cluster, replacement).await;
+        start_nodes(&cluster).await;
+        assert_ne!(
+            run(&cluster, &["object", "get", "placed/hot", file]).code,
+            Some(0)
+        );
+        run(&cluster, &["storage", "rebuild"]).expect(0);
+        (0..OBJECTS).for_each(|number| read(&cluster, number).unwrap());
+        for (number, (name, _)) in (OBJECTS..).zip(objects) {
+            run(&cluster, &["object", "get", name, file]).expect(0);
+            assert!(fs::read(file).unwrap() == content(number), "{name}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -159,7 +159,7 @@ fn corrupt(file: &Path) {
 }
 
 /// Starts an S3 service with the bucket `external`, and returns its port.
-async fn start_store() -> (Cluster, u16) {
+pub(crate) async fn start_store() -> (Cluster, u16) {
     let port = free_port();
     let store = prepare_with_s3(1, port).await;
     store.us().start().await;
@@ -169,7 +169,7 @@ async fn start_store() -> (Cluster, u16) {
     (store, port)
 }
 
-fn s3_target(store: &Cluster, port: u16, prefix: &str) -> String {
+pub(crate) fn s3_target(store: &Cluster, port: u16, prefix: &str) -> String {
     let dir = store.dir().display();
     format!(
         "target = 's3://external/{prefix}'\ns3_endpoint = 'http://127.0.0.1:{port}'\n\

@@ -258,6 +258,23 @@ async fn shard_that_was_rebuilt_after_a_snapshot_replaces_the_listed_shard() {
     assert!(is_readable(node, "STANDARD_IA").await);
 }
 
+#[tokio::test(start_paused = true)]
+async fn interrupted_pack_is_deleted_once_its_chunks_are_in_another_pack() {
+    let nodes = start_node(&Arc::default()).await;
+    fill(&nodes).await;
+    let shards = &nodes[0].disk.shards;
+    let listed = shards.ids().into_iter().next().unwrap();
+    let description = shards.description(listed).await.unwrap();
+    let interrupted = ShardId {
+        pack: PackId(1),
+        ..listed
+    };
+    shards.put(interrupted, Tier::Warm, body("x"), description).await.unwrap();
+    assert!(scan(&nodes[0], "rebuild").await.is_empty());
+    assert!(!shards.ids().contains(&interrupted));
+    assert!(is_readable(&nodes[0], "STANDARD_IA").await);
+}
+
 async fn erase(node: &ClusterNode, prefix: &str) {
     let request = format!("POST /v1/cluster/erasures?namespace=photos&prefix={prefix}");
     let started = node.request_ok(&request, "").await.json();

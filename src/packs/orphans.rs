@@ -20,7 +20,7 @@ use crate::packs::reader::PackReader;
 use crate::packs::region::PackRegion;
 use crate::packs::writer::PackWriter;
 use crate::ports::clock::Clock as _;
-use crate::storage::Quarantine;
+use crate::storage::{Quarantine, crc64};
 use crate::wire::packs::PackRequest;
 
 /// The region's need for the chunks of an unlisted pack.
@@ -201,6 +201,42 @@ impl<'a> Orphans<'a> {
         self.region.stats.sweeps.on_adopted();
     }
 
+    /// Returns whether every chunk of `contents` is in an active pack that passes verification in
+    /// full. This holds for an interrupted pack once its chunks have been packed again.
+    async fn is_duplicate(&self, contents: Option<(&Contents, &Need)>) -> Result<bool, RegionError> {
+        let Some((contents, need)) = contents else {
+            return Ok(false);
+        };
+        let ids: Vec<ChunkId> = contents.iter().map(|(id, _)| *id).collect();
+        if ids.is_empty() || !ids.iter().all(|id| need.packed.contains(id)) {
+            return Ok(false);
+        }
+        let mut verified = BTreeSet::new();
+        for location in self.reader.locate(&ids).await? {
+            let Some((pack, _)) = location.filter(|(pack, _)| pack.is_active()) else {
+                return Ok(false);
+            };
+            if verified.insert(pack.id) && !self.is_undamaged(&pack).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Reads all shards of a listed pack, or its cold object.
+    async fn is_undamaged(&self, pack: &Pack) -> Result<bool, RegionError> {
+        let Some(stripe) = &pack.stripe else {
+            return self.reader.is_intact(pack).await;
+        };
+        for shard in &stripe.shards {
+            let read = self.region.read_shard(shard, 0..stripe.shard_bytes).await;
+            if !read.is_ok_and(|bytes| crc64(&[&bytes]) == shard.checksum) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Keeps an unlisted pack in quarantine, or commits its deletion. Returns whether the caller
     /// may delete the data. `contents` is `None` if the pack has no readable description.
     pub(super) async fn may_delete(
@@ -213,7 +249,7 @@ impl<'a> Orphans<'a> {
         let is_erased = self
             .erased
             .is_some_and(|owners| contents.is_none_or(|(_, need)| !need.garbage_owners.is_disjoint(owners)));
-        if !is_deleted && !is_erased && !self.quarantine.hold(kind, id).await? {
+        if !is_deleted && !is_erased && !self.quarantine.hold(kind, id).await? && !Box::pin(self.is_duplicate(contents)).await? {
             return Ok(false);
         }
         let is_needed = match contents {

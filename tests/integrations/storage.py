@@ -241,18 +241,16 @@ def disks(sandbox):
     nodes[0].options = f'disks = [{{ path = "{small}", drain = true }}, {{ path = "disk1" }}]\n'
     reload(cluster)
     until("the small disk is drained", lambda: state(nodes[0], "small") == "drained")
-    stripes = wait_for_stripes(nodes, "2+1")["stripes"][0]["count"]
+    wait_for_stripes(nodes, "2+1")
 
     note("corrupting shards")
     corrupted = shard_files(nodes[1].data)
-    # The node has one shard per stripe. Other files belong to interrupted packs, and are not repaired.
-    quarantined = len(corrupted) - stripes
     for path in corrupted:
         with open(path, "r+b") as file:
             file.seek(os.path.getsize(path) // 2)
             file.write(b"corrupted")
     objects.verify(nodes)
-    until("the corrupt shards are replaced", lambda: sum(map(os.path.exists, corrupted)) <= quarantined, SETTLE_SECONDS)
+    until("the corrupt shards are replaced", lambda: not any(map(os.path.exists, corrupted)), SETTLE_SECONDS)
     wait_for_stripes(nodes, "2+1")
 
     note("removing a disk")

@@ -80,7 +80,10 @@ impl<'a> ShardSweep<'a> {
             let description = region.description_of(pack, stripe).await?;
             let described = region.shards.describe(id, description).await;
             region.throttle(started).await;
-            return described.map_err(unavailable);
+            // A corrupt shard cannot be described, but must still leave a draining disk.
+            if described.is_ok() {
+                return Ok(());
+            }
         }
         let relocated = region
             .shards

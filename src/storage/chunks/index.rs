@@ -111,6 +111,14 @@ impl Index {
         self.segments().into_keys().filter(is_draining).collect()
     }
 
+    /// Returns the files on draining disks, including the segments that could not be indexed. Omits
+    /// read-only disks, whose files cannot be deleted.
+    pub(super) fn draining_files(&self) -> Vec<(SegmentNumber, PathBuf)> {
+        let mut homes = self.homes.lock().clone();
+        homes.retain(|_, disk| disk.is_draining() && !disk.is_read_only());
+        homes.into_keys().filter_map(|number| Some((number, self.path(number)?))).collect()
+    }
+
     /// Returns the usage of every indexed segment.
     pub(super) fn segments(&self) -> BTreeMap<SegmentNumber, SegmentUsage> {
         self.segments.lock().clone()

@@ -23,6 +23,8 @@ mod writer;
 pub(super) mod conformance;
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -181,6 +183,26 @@ impl FileChunks {
         segments.sort_by_key(|number| corrupt.contains(number));
         segments.truncate(count);
         self.compact_segments(segments).await
+    }
+
+    /// Moves some segments off the draining disks. Returns whether any segment was moved.
+    async fn drain_some(&self) -> Result<bool, ChunkError> {
+        let draining = self.reader.index.draining_segments();
+        if !draining.is_empty() && self.rewrite_some(draining, DRAINED_SEGMENTS_MAX).await? > 0 {
+            return Ok(true);
+        }
+        // Rewriting leaves the segments that have a corrupt chunk or cannot be decoded.
+        for (number, path) in self.reader.index.draining_files() {
+            // A file with bad sectors must not occupy the writer thread on every attempt.
+            let is_readable = self.read(move |_| {
+                let copied = File::open(path).and_then(|mut file| io::copy(&mut file, &mut io::sink()));
+                Ok(copied.is_ok())
+            });
+            if is_readable.await? && self.run(move |writer| writer.evacuate_segment(number)).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Stops accepting writes and waits for the queue to drain.
@@ -491,11 +513,8 @@ impl ChunkStore for FileChunks {
 
     async fn reconcile_disks(&self) -> Result<DiskChanges, ChunkError> {
         let has_lost_chunks = self.run(Writer::rescan).await?;
-        let draining = self.reader.index.draining_segments();
         // A loss is reported first, because moving chunks may fail.
-        let is_moving = !has_lost_chunks
-            && !draining.is_empty()
-            && self.rewrite_some(draining, DRAINED_SEGMENTS_MAX).await? > 0;
+        let is_moving = !has_lost_chunks && self.drain_some().await?;
         Ok(DiskChanges {
             has_lost_chunks,
             is_moving,

@@ -47,6 +47,22 @@ pub(super) fn numbers(dir: &Path) -> io::Result<BTreeSet<SegmentNumber>> {
     Ok(numbers)
 }
 
+/// Durably copies a segment file to the directory `dir` of `disk`. Never overwrites a file.
+pub(super) fn copy(from: &Path, disk: &Disk, dir: &Path, number: SegmentNumber) -> io::Result<()> {
+    disk.check_mounted()?;
+    fs::create_dir_all(dir)?;
+    let mut source = File::open(from)?;
+    let mut target = File::create_new(path(dir, number))?;
+    if let Err(error) = io::copy(&mut source, &mut target).and_then(|_| target.sync_all()) {
+        fs::remove_file(path(dir, number))?;
+        return Err(error);
+    }
+    for dir in dir.ancestors().take_while(|dir| dir.starts_with(&disk.path)) {
+        File::open(dir)?.sync_all()?;
+    }
+    Ok(())
+}
+
 /// The segment that new chunks are appended to.
 pub(super) struct OpenSegment {
     pub(super) number: SegmentNumber,

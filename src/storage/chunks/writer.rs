@@ -19,7 +19,7 @@ use super::put_clock::PutClock;
 use super::queue::{Put, Queue, WorkItem};
 use super::reader::Reader;
 use super::recovery;
-use super::segment::OpenSegment;
+use super::segment::{self, OpenSegment};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::object::ChunkId;
@@ -404,6 +404,24 @@ impl Writer {
             file.sync_all()
         };
         wipe().map_err(|error| store_error(&path, &error))
+    }
+
+    /// Moves a sealed segment off a draining disk unchanged. After a crash, recovery adopts the
+    /// second copy under a new number.
+    pub(super) fn evacuate_segment(&self, number: SegmentNumber) -> Result<bool, StoreError> {
+        let index = &self.reader.index;
+        let is_open = self.segment.as_ref().is_some_and(|open| open.number == number);
+        let Some(source) = index.disk_of(number).filter(|disk| disk.is_draining() && !is_open) else {
+            return Ok(false);
+        };
+        let from = segment::path(&index.directory(&source), number);
+        let metadata = fs::metadata(&from).map_err(|error| store_error(&from, &error))?;
+        let target = index.disks.select(Tier::Hot, metadata.len(), number.0.into())?;
+        segment::copy(&from, &target, &index.directory(&target), number)
+            .map_err(|error| store_error(&target.path, &error))?;
+        index.set_disk(number, target);
+        fs::remove_file(&from).map_err(|error| source.on_write_error(&error))?;
+        Ok(true)
     }
 
     /// Deletes a sealed segment if it has no live chunks. Returns the number of bytes freed.

@@ -72,6 +72,27 @@ fn unusable_disks_are_rejected() {
 }
 
 #[tokio::test]
+async fn corrupt_and_undecodable_segments_leave_a_draining_disk() {
+    let data = TempDir::new().unwrap();
+    let disks = disks_in(&data, &["a"]);
+    let store = Arc::new(MemoryStore::new());
+    let chunks = FileChunks::open(disks.clone(), store, None, Arc::new(SystemClock::default())).unwrap();
+    chunks.put(Bytes::from("corrupt").into()).await.unwrap();
+    let segment = |disk: &str, number: u32| data.path().join(format!("{disk}/{CHUNKS_DIRECTORY}/{number:010}.segment"));
+    let mut corrupt = fs::read(segment("a", 1)).unwrap();
+    *corrupt.last_mut().unwrap() ^= 1;
+    fs::write(segment("a", 1), &corrupt).unwrap();
+    fs::write(segment("a", 7), [1; 1000]).unwrap();
+
+    disks.configure(&configured(&["a-", "b"])).unwrap();
+    while chunks.reconcile_disks().await.unwrap().is_moving {}
+    disks.check().await;
+    assert_eq!(states(&disks), [DiskState::Drained, DiskState::Healthy]);
+    assert_eq!(fs::read(segment("b", 1)).unwrap(), corrupt);
+    assert_eq!(fs::read(segment("b", 7)).unwrap(), [1; 1000]);
+}
+
+#[tokio::test]
 async fn replicas_follow_added_drained_and_lost_disks() {
     let data = TempDir::new().unwrap();
     let (disks, store) = (disks_in(&data, &[]), Arc::new(MemoryStore::new()));

@@ -222,6 +222,47 @@ impl Files {
     }
 
     fn relocate(&self, id: ShardId, tier: Tier, len: Option<u32>) -> Result<(), ShardError> {
+        let _guard = self.lock(id);
+        // No write is in flight, so an incomplete file is from a write that never succeeded.
+        for location in self.locations(id.pack.0) {
+            let _ = fs::remove_file(self.path(&location, id).with_extension(INCOMPLETE));
+        }
+        match self.rewrite_if_misplaced(id, tier, len) {
+            Err(error @ (ShardError::Corrupt { .. } | ShardError::Missing(_))) => {
+                self.evacuate(id, tier)?;
+                Err(error)
+            }
+            result => result,
+        }
+    }
+
+    /// Moves a corrupt shard off a draining disk unchanged, because its intact blocks may be needed.
+    /// The caller must hold the shard's lock.
+    fn evacuate(&self, id: ShardId, tier: Tier) -> Result<(), StoreError> {
+        for source in self.locations(id.pack.0) {
+            let from = self.path(&source, id);
+            if !source.disk.is_draining() || source.disk.is_read_only() || !from.exists() {
+                continue;
+            }
+            let bytes = fs::read(&from).map_err(|error| store_error(&from, &error))?;
+            let target = Location {
+                disk: self.disks.select(tier, bytes.len() as u64, id.pack.0)?,
+                is_encrypted: source.is_encrypted,
+            };
+            let to = self.path(&target, id);
+            // A copy from an interrupted move may be the intact copy.
+            if to.exists() && fs::read(&to).ok().as_ref() != Some(&bytes) {
+                continue;
+            }
+            let written = target.disk.check_mounted().and_then(|()| write_file(&target.disk, &to, &bytes));
+            written.map_err(|error| target.disk.on_write_error(&error))?;
+            fs::remove_file(&from).map_err(|error| source.disk.on_write_error(&error))?;
+        }
+        Ok(())
+    }
+
+    /// Rewrites a shard that is on the wrong disk or unencrypted. The caller must hold its lock.
+    fn rewrite_if_misplaced(&self, id: ShardId, tier: Tier, len: Option<u32>) -> Result<(), ShardError> {
         let len = len
             .or_else(|| self.data_bytes(id))
             .ok_or(ShardError::Missing(id))?;
@@ -235,7 +276,6 @@ impl Files {
                         .select(tier, len.into(), id.pack.0)
                         .is_ok_and(is_better))
         };
-        let _guard = self.lock(id);
         // A crash during an earlier relocation can leave two copies.
         let mut copies: Vec<Location> = self
             .locations(id.pack.0)

@@ -63,6 +63,23 @@ async fn corruption_affects_only_its_block() {
 }
 
 #[tokio::test]
+async fn corrupt_and_incomplete_shards_leave_a_draining_disk() {
+    let data = TempDir::new().unwrap();
+    let disks = disks_in(&data, &["a"]);
+    let store = FileShards::open(disks.clone(), None);
+    store.put(ID, Tier::Hot, content(), None).await.unwrap();
+    let path = file(&data, "a/shards");
+    let mut stored = fs::read(&path).unwrap();
+    stored[100] ^= 1;
+    fs::write(&path, &stored).unwrap();
+    fs::write(path.with_extension(INCOMPLETE), "torn").unwrap();
+    disks.configure(&configured(&["a-", "b"])).unwrap();
+    store.relocate(ID, Tier::Hot, None).await.unwrap_err();
+    assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 0);
+    assert!(fs::read(file(&data, "b/shards")).unwrap() == stored);
+}
+
+#[tokio::test]
 async fn shard_moves_to_the_right_disk_and_gets_encrypted() {
     let data = TempDir::new().unwrap();
     let disks = disks_in(&data, &["a"]);

@@ -181,9 +181,6 @@ pub enum StoreError {
         /// Total size of the queued write sets.
         waiting_bytes: usize,
     },
-    /// The committer thread has panicked. A write that was in flight may have taken effect.
-    #[error("this node cannot write because its committer thread crashed; restart the node")]
-    CommitterCrashed,
     /// The limit on open views has been reached.
     #[error("the limit of {open} open store views has been reached; try again after a view is closed")]
     TooManyViews {

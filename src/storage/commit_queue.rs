@@ -68,21 +68,6 @@ impl CommitQueue {
         self.arrived.notify_all();
     }
 
-    /// Fails the remaining write sets of `in_flight`, all queued sets and all later submissions,
-    /// after the committer thread has panicked.
-    pub(super) fn abandon(&self, in_flight: CommitBatch) {
-        let closed = QueueState {
-            closed: Some(StoreError::CommitterCrashed),
-            ..QueueState::default()
-        };
-        // Callbacks may submit again, so they must run without the lock.
-        let queued = std::mem::replace(&mut *self.lock(), closed).submitted;
-        let in_flight = in_flight.completions.into_iter().map(|pending| pending.done);
-        for done in in_flight.chain(queued.into_iter().map(|set| set.done)) {
-            complete(done, Err(StoreError::CommitterCrashed));
-        }
-    }
-
     /// Dequeues the next batch, if any, and marks the previous batch as finished.
     pub fn take(&self) -> Option<CommitBatch> {
         Self::gather(&mut self.lock())
@@ -216,6 +201,17 @@ impl CommitBatch {
     /// See [`Store::write`].
     pub fn write(&self, store: &dyn Store) -> Result<(), StoreError> {
         write(store, &self.sets, self.durability())
+    }
+
+    /// Fails the write sets whose callbacks were not called because of a panic.
+    pub(super) fn abandon(&mut self) {
+        while let Some(pending) = self.completions.pop_front() {
+            let error = StoreError::OutcomeUnknown {
+                path: PathBuf::from("the data directory"),
+                detail: "the committer panicked".to_owned(),
+            };
+            complete(pending.done, Err(error));
+        }
     }
 
     /// Calls each write set's completion callback with the result of [`CommitBatch::write`], and

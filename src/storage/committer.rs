@@ -9,7 +9,7 @@
 //! The thread waits only for the disk. The next batch accumulates while the current one is being
 //! synced, so a lone write is never delayed.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -69,7 +69,8 @@ impl CommitterThread {
             store,
             observer,
         };
-        let (thread, exit) = spawn_thread("committer", move || worker.run())?;
+        let mut batch = CommitBatch::default();
+        let (thread, exit) = spawn_thread("committer", move || worker.run(&mut batch))?;
         Ok(Self {
             queue,
             thread: Mutex::new(Some(thread)),
@@ -121,17 +122,9 @@ struct Worker {
 
 impl Worker {
     /// Runs until the queue is closed. Panics in the store, the observer and the completions are
-    /// caught where they occur. Any other panic may have skipped a write set, so continuing could
-    /// violate the submission order. The thread then fails all writes and exits.
-    fn run(&self) {
-        let mut in_flight = CommitBatch::default();
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.commit_batches(&mut in_flight))) {
-            self.queue.abandon(in_flight);
-            resume_unwind(panic);
-        }
-    }
-
-    fn commit_batches(&self, batch: &mut CommitBatch) {
+    /// caught where they occur. After any other panic, `batch` has the unfinished write sets.
+    fn run(&self, batch: &mut CommitBatch) {
+        batch.abandon();
         while let Some(next) = self.queue.wait() {
             *batch = next;
             let started = Instant::now();

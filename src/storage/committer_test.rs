@@ -7,7 +7,7 @@ use super::*;
 use crate::ports::link_conformance::within;
 use crate::ports::store::{Family, StoreError};
 use crate::storage::MemoryStore;
-use crate::supervision::{ActivityState, Spec, Supervisor};
+use crate::supervision::{Spec, Supervisor};
 
 #[derive(Default)]
 struct Reports(Mutex<Vec<CommitReport>>);
@@ -90,7 +90,7 @@ impl Drop for FatalPanic {
 }
 
 #[tokio::test]
-async fn crash_fails_in_flight_queued_and_later_writes() {
+async fn crash_fails_only_the_writes_in_flight() {
     let (committer, supervisor) = (Arc::new(start_committer()), Supervisor::root("test"));
     supervisor.watch_thread(Spec::new("committer"), committer.thread_exit());
     let (sender, outcomes) = mpsc::channel();
@@ -115,14 +115,14 @@ async fn crash_fails_in_flight_queued_and_later_writes() {
     });
     committer.submit(put(), Durability::Synced, first);
     within(async {
-        while supervisor.registry().snapshot()[0].state != ActivityState::Failed {
+        while supervisor.registry().snapshot()[0].last_error.is_none() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
     .await;
     committer.submit(put(), Durability::Synced, later);
-    for name in ["in flight", "queued", "later"] {
-        assert_eq!(outcomes.try_recv(), Ok((name, Err(StoreError::CommitterCrashed))));
+    assert!(matches!(outcomes.recv(), Ok(("in flight", Err(StoreError::OutcomeUnknown { .. })))));
+    for name in ["queued", "later"] {
+        assert_eq!(outcomes.recv(), Ok((name, Ok(()))));
     }
-    assert_eq!(committer.batch_in_flight(), None);
 }

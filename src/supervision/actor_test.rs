@@ -7,7 +7,7 @@ use ractor::{Actor, ActorRef};
 use super::kit_test::{Events, OnDrop, advance, crash, ms, status};
 use super::*;
 
-/// An actor that performs the actions named by its messages, and escalates its sixth crash.
+/// An actor that performs the actions named by its messages.
 struct Scripted {
     events: Events,
     /// Returns the action for the nth start.
@@ -51,10 +51,10 @@ impl Actor for Scripted {
 impl Supervised for Scripted {
     fn on_failure(&self, phase: Phase, _: &Failure) -> Directive {
         assert!(self.events.times("break hook").is_empty());
-        match phase == Phase::Running && self.events.push("failure") == 6 {
-            true => Directive::Escalate,
-            false => Directive::Restart,
+        if phase == Phase::Running {
+            self.events.push("failure");
         }
+        Directive::Restart
     }
 }
 
@@ -121,21 +121,14 @@ async fn failed_restarts_are_retried_without_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn escalation_or_panicking_hook_fails_activity_permanently() {
-    for (action, restarts) in [("ok", 5), ("break hook", 0)] {
-        let (root, events, address) = start(|_| "ok").await;
-        address.send(action);
-        for _ in 0..7 {
-            address.send("panic");
-            advance(60_000).await;
-        }
-        let status = status(&root);
-        assert_eq!(
-            (status.state, status.restarts, status.failing),
-            (ActivityState::Failed, restarts, true)
-        );
-        assert!(events.is_released());
-    }
+async fn panicking_hook_fails_activity_permanently() {
+    let (root, events, address) = start(|_| "ok").await;
+    address.send("break hook");
+    address.send("panic");
+    advance(60_000).await;
+    let status = status(&root);
+    assert_eq!((status.state, status.failing), (ActivityState::Failed, true));
+    assert!(events.is_released());
 }
 
 #[tokio::test(start_paused = true)]

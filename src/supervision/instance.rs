@@ -36,8 +36,6 @@ pub enum Directive {
     Restart,
     /// Restarts after this delay instead of the backoff.
     RestartAfter(Duration),
-    /// Leaves the activity stopped. Its supervisor reports it as permanently failed.
-    Escalate,
 }
 
 /// The address of a supervised actor. Remains valid across restarts.

@@ -79,7 +79,7 @@ impl<A: Supervised> Restarter<A> {
         })
     }
 
-    /// Starts an instance, retrying until it succeeds or the failure is escalated.
+    /// Starts an instance, retrying until it succeeds or its supervisor stops.
     async fn start(
         &self,
         myself: &ActorCell,
@@ -140,7 +140,6 @@ impl<A: Supervised> Restarter<A> {
         let delay = match self.actor.on_failure(phase, &failure) {
             Directive::Restart => backoff,
             Directive::RestartAfter(delay) => delay,
-            Directive::Escalate => return Err(failure),
         };
         let error = error_chain(failure.as_ref());
         tracing::error!(%node, worker = %path, %error, ?delay, "worker failed; restarting it");

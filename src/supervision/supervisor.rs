@@ -132,7 +132,7 @@ impl Supervisor {
         started.await.map_err(stopped)?.map(|()| address)
     }
 
-    /// Lists a thread, and reports it as permanently failed if it panics. The owner of the thread
+    /// Lists a thread, and reports each of its panics as a crash. The owner of the thread
     /// remains responsible for stopping it.
     pub fn watch_thread(&self, spec: Spec, exit: ThreadExit) {
         self.add(spec, Kind::Thread, ThreadWatcher(exit), Start(None));

@@ -1,56 +1,59 @@
-//! Reports the death of an OS thread to the tree. Threads are not restarted, because a writer that
-//! panics leaves its files in a state that only startup recovery handles.
+//! Restarts the body of an OS thread after a panic, and reports the thread's state to the tree.
 
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, OnceLock};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use ractor::{Actor, ActorRef};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::supervision::activity::Activity;
-use crate::supervision::instance::{Directive, Phase, Supervised};
+use crate::supervision::instance::Supervised;
 use crate::supervision::policy::{Failure, panic_text};
 
-/// Signals the exit of a thread started by [`spawn_thread`].
+/// Pause after a panic. It is short, because requests are waiting for the thread.
+const RESTART_DELAY: Duration = Duration::from_millis(50);
+
+/// Signals the panics and the exit of a thread started by [`spawn_thread`].
 #[derive(Debug, Clone, Default)]
 pub struct ThreadExit {
     exited: CancellationToken,
-    panic: Arc<OnceLock<String>>,
+    panicked: Arc<Notify>,
+    last_panic: Arc<Mutex<String>>,
 }
 
-/// Spawns a named thread whose exit a supervisor can watch. Does not require a runtime.
+/// Spawns a named thread that a supervisor can watch. Does not require a runtime.
+///
+/// After a panic, `body` is called again, and must first discard any inconsistent state.
 ///
 /// # Errors
 /// Fails if the operating system cannot create the thread.
 pub fn spawn_thread(
     name: &str,
-    body: impl FnOnce() + Send + 'static,
+    mut body: impl FnMut() + Send + 'static,
 ) -> io::Result<(JoinHandle<()>, ThreadExit)> {
     let exit = ThreadExit::default();
-    let ThreadExit { exited, panic } = exit.clone();
+    let ThreadExit { exited, panicked, last_panic } = exit.clone();
     let thread = Builder::new().name(name.to_owned()).spawn(move || {
         let _signal_exit = exited.drop_guard();
-        if let Err(payload) = catch_unwind(AssertUnwindSafe(body)) {
-            panic.get_or_init(|| panic_text(&*payload).to_owned());
-            resume_unwind(payload);
+        while let Err(payload) = catch_unwind(AssertUnwindSafe(&mut body)) {
+            panic_text(&*payload).clone_into(&mut *last_panic.lock());
+            panicked.notify_one();
+            std::thread::sleep(RESTART_DELAY);
         }
+        drop(body);
     })?;
     Ok((thread, exit))
 }
 
-/// An actor that finishes or fails together with a thread.
+/// An actor that finishes or crashes together with a thread.
 pub(super) struct ThreadWatcher(pub(super) ThreadExit);
 
-impl Supervised for ThreadWatcher {
-    fn on_failure(&self, _: Phase, _: &Failure) -> Directive {
-        self.0
-            .panic
-            .get()
-            .map_or(Directive::Restart, |_| Directive::Escalate)
-    }
-}
+impl Supervised for ThreadWatcher {}
 
 impl Actor for ThreadWatcher {
     type Msg = ();
@@ -62,11 +65,11 @@ impl Actor for ThreadWatcher {
     }
 
     async fn post_start(&self, myself: ActorRef<()>, (): &mut ()) -> Result<(), Failure> {
-        self.0.exited.cancelled().await;
-        if let Some(panic) = self.0.panic.get() {
-            return Err(panic.as_str().into());
+        tokio::select! {
+            biased;
+            () = self.0.panicked.notified() => return Err(self.0.last_panic.lock().as_str().into()),
+            () = self.0.exited.cancelled() => myself.stop(None),
         }
-        myself.stop(None);
         Ok(())
     }
 }

@@ -219,22 +219,20 @@ async fn stop_that_races_with_restarts_releases_everything() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn thread_exit_is_reported() {
-    for (panics, state) in [(false, ActivityState::Finished), (true, ActivityState::Failed)] {
-        let root = Supervisor::root("n");
-        let (sender, receiver) = std::sync::mpsc::channel::<bool>();
-        let (thread, exit) = spawn_thread("t", move || assert!(!receiver.recv().unwrap(), "broken")).unwrap();
-        root.watch_thread(Spec::new("t"), exit);
-        root.registry().inject_panic("t");
-        advance(200).await;
-        assert_eq!(status(&root).state, ActivityState::Running);
-        sender.send(panics).unwrap();
-        assert_eq!(thread.join().is_err(), panics);
-        advance(100_000).await;
-        let status = status(&root);
-        assert_eq!((status.state, status.failing), (state, panics));
-        assert_eq!(status.last_error.unwrap().message == "broken", panics);
-    }
+async fn thread_restarts_after_a_panic_and_its_exit_is_reported() {
+    let root = Supervisor::root("n");
+    let (sender, receiver) = std::sync::mpsc::channel::<bool>();
+    let (thread, exit) = spawn_thread("t", move || assert!(!receiver.recv().unwrap(), "broken")).unwrap();
+    root.watch_thread(Spec::new("t"), exit);
+    advance(200).await;
+    assert_eq!(status(&root).state, ActivityState::Running);
+    sender.send(true).unwrap();
+    sender.send(false).unwrap();
+    thread.join().unwrap();
+    advance(100_000).await;
+    let status = status(&root);
+    assert_eq!((status.state, status.restarts), (ActivityState::Finished, 1));
+    assert_eq!(status.last_error.unwrap().message, "broken");
 }
 
 #[tokio::test(start_paused = true)]

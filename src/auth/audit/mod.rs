@@ -136,9 +136,9 @@ impl AuditLog {
             throttled_at: Mutex::default(),
             failures: AtomicU64::new(0),
         });
-        let (messages, receiver) = mpsc::channel(limits::AUDIT_LINES_QUEUED_MAX);
-        let writer = Writer::new(Arc::clone(&shared), file_bytes_max, has_space);
-        let (_, exit) = spawn_thread("audit", move || writer.run(receiver))?;
+        let (messages, mut receiver) = mpsc::channel(limits::AUDIT_LINES_QUEUED_MAX);
+        let mut writer = Writer::new(Arc::clone(&shared), file_bytes_max, has_space);
+        let (_, exit) = spawn_thread("audit", move || writer.run(&mut receiver))?;
         Ok(Self {
             shared,
             messages,

@@ -81,7 +81,7 @@ impl Writer {
     }
 
     /// Processes messages until all senders are dropped.
-    pub(super) fn run(mut self, mut messages: mpsc::Receiver<Message>) {
+    pub(super) fn run(&mut self, messages: &mut mpsc::Receiver<Message>) {
         // Open eagerly so that problems surface at startup rather than during an urgent admin
         // change.
         match catch_panic(|| LogFile::open(&self.shared.dir, self.shared.node)) {

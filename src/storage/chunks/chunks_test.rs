@@ -527,3 +527,15 @@ async fn corrupt_chunk_does_not_keep_removed_chunks_in_its_segment() {
     };
     assert_eq!([0, 1, 2].map(is_in_file), [false, true, false]);
 }
+
+#[tokio::test]
+async fn writer_continues_after_a_panic() {
+    let harness = FileHarness::new();
+    let chunks = harness.chunks();
+    let before = chunks.put(sample_bytes(0, 1000).into()).await.unwrap();
+    let broken: IsUsed = Arc::new(|_| panic!("injected panic in the chunk writer"));
+    chunks.remove(&[before], Duration::ZERO, broken).await.unwrap_err();
+    let after = chunks.put(sample_bytes(1, 1000).into()).await.unwrap();
+    assert_eq!(chunks.has(&[before, after]).await.unwrap(), [true; 2]);
+    assert!(findings(harness.data.path(), &harness.store).is_empty());
+}

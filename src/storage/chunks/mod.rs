@@ -113,7 +113,7 @@ impl FileChunks {
         let opened = recovery::open(disks, store, cipher)?;
         let reader = Arc::new(Reader::new(opened.index));
         let (queue, pins) = (Arc::new(Queue::new()), Arc::<ChunkPins>::default());
-        let writer = Writer {
+        let mut writer = Writer {
             reader: Arc::clone(&reader),
             pins: Arc::clone(&pins),
             queue: Arc::clone(&queue),
@@ -121,7 +121,8 @@ impl FileChunks {
             segment: opened.segment,
             newest: opened.newest,
             segment_bytes,
-            generation,
+            generation: Some(generation),
+            has_started: false,
             removing: Vec::new(),
             lost: reader.index.lost_segments(),
             scanned: Vec::new(),

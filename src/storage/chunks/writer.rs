@@ -48,8 +48,9 @@ pub(super) struct Writer {
     /// Segment size at which a new segment is started.
     pub(super) segment_bytes: u64,
     /// The store's generation when the index was last loaded. A different generation means that the
-    /// store has been reopened since.
-    pub(super) generation: u64,
+    /// store has been reopened since. `None` after a panic.
+    pub(super) generation: Option<u64>,
+    pub(super) has_started: bool,
     /// Chunks selected for the most recent removal. Some of them may already have been deleted.
     pub(super) removing: Vec<ChunkId>,
     /// The segments that were lost at the last scan.
@@ -59,15 +60,21 @@ pub(super) struct Writer {
 }
 
 impl Drop for Writer {
-    /// Closes the queue and fails all queued work when the writer thread exits, including after a
-    /// panic.
+    /// Closes the queue and fails all queued work when the writer thread exits.
     fn drop(&mut self) {
         self.queue.abandon();
     }
 }
 
 impl Writer {
-    pub(super) fn run(mut self) {
+    /// Runs until the queue is closed. After a panic, reloads the index, scans the disks and starts a
+    /// new segment.
+    pub(super) fn run(&mut self) {
+        if std::mem::replace(&mut self.has_started, true) {
+            self.generation = None;
+            self.segment = None;
+            self.scanned.clear();
+        }
         while let Some(work) = self.queue.wait() {
             match work {
                 WorkItem::Task(task) => task(&mut self),
@@ -162,7 +169,7 @@ impl Writer {
     /// until the store is reopened, so the segment usage is reloaded after a reopen. Also finishes
     /// any pending chunk removal.
     fn recover(&mut self) -> Result<(), StoreError> {
-        let generation = self.store().recover()?;
+        let generation = Some(self.store().recover()?);
         if generation != self.generation {
             self.reader.index.reload()?;
             self.generation = generation;
@@ -385,7 +392,7 @@ impl Writer {
                 kept.push((offset, offset + header.record_bytes(used.is_encrypted)));
             }
         }
-        if kept.len() as u64 != used.chunks || self.store().generation() != self.generation {
+        if kept.len() as u64 != used.chunks || Some(self.store().generation()) != self.generation {
             let detail = "the segment changed while it was being rewritten".to_owned();
             return Err(StoreError::Engine { path, detail });
         }

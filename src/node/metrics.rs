@@ -586,8 +586,6 @@ fn render_raft(page: &mut Page, handles: &Handles) {
         .counter("snapshots_sent", counts.snapshots_sent.get());
     page.help("Partition snapshots received from other nodes in the region")
         .counter("snapshots_received", counts.snapshots_received.get());
-    page.help("Replicas that diverged in a rollback and were dropped with unmerged changes")
-        .counter("replicas_discarded", counts.discarded_replicas.get());
     page.help("Raft groups that `atoll node recover` rebuilt on this node")
         .counter("group_rebuilds", counts.rebuilds.get());
 }

@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 
 use crate::model::consensus::lost_quorum::Rebuild;
 use crate::model::consensus::{GroupId, Layout};
-use crate::model::tick::Tick;
 use crate::wire::raft::StoredVote;
 
 /// The state of a replica that has diverged from its leader.
@@ -17,8 +16,6 @@ pub(super) struct Divergence {
     pub(super) leader: StoredVote,
     /// Whether the replica may be dropped.
     pub(super) is_resolved: bool,
-    /// When the leader first reported that it cannot merge the replica.
-    pub(super) stalled_since: Option<Tick>,
 }
 
 /// The progress of dropping or rebuilding one replica.
@@ -82,6 +79,11 @@ impl Departures {
         diverged.collect()
     }
 
+    /// Returns whether the replica of a group is among [`Self::diverged`].
+    pub(super) fn is_diverged(&self, group: GroupId) -> bool {
+        self.diverged().iter().any(|(diverged, _)| *diverged == group)
+    }
+
     /// Records that the log of `leader` conflicts with the local replica.
     pub(super) fn on_diverged(&self, group: GroupId, leader: StoredVote) {
         self.update(group, |Departure { divergence, .. }| {
@@ -89,7 +91,6 @@ impl Departures {
                 *divergence = Some(Divergence {
                     leader,
                     is_resolved: false,
-                    stalled_since: None,
                 });
             }
         });

@@ -10,26 +10,22 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use crate::health::conditions::Conditions;
 use crate::model::consensus::GroupId;
+use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::{NodeId, PartitionId};
-use crate::model::quarantine::QUARANTINE_DAYS;
 use crate::model::raft::Term;
 use crate::model::vector::VersionVector;
 use crate::region::client::NodeClient;
 use crate::region::consensus::Consensus;
 use crate::region::departures::{Departure, Departures};
 use crate::region::running::RunningGroups;
-use crate::storage::Database;
 use crate::topology::group_table::GroupTable;
-use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::salvage::SalvageRequests;
 use crate::wire::group::{GroupRequest, GroupResponse, SalvageProgress};
 use crate::wire::raft::StoredVote;
 
-/// Maximum time to keep a diverged replica when the group has no quorum without that replica. The
-/// group accepts no writes during this time. Afterward, the replica is discarded.
-const SALVAGE_TIMEOUT_MS: u64 = QUARANTINE_DAYS as u64 * 24 * 3_600_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs both sides of the protocol that merges a diverged replica into the leader's replica.
@@ -41,41 +37,36 @@ pub(super) struct Salvager {
     pub(super) groups: Arc<GroupTable>,
     pub(super) table: Arc<PartitionTable>,
     pub(super) salvage: Arc<SalvageRequests>,
-    pub(super) local_replica: Arc<LocalReplica>,
-    pub(super) database: Database,
+    pub(super) conditions: Arc<Conditions>,
 }
 
 impl Salvager {
     /// Requests that the leader merge the rows of each diverged local replica. Schedules a replica
-    /// to be dropped once the merge has finished or has been abandoned.
+    /// to be dropped once the merge has finished.
     pub(super) async fn resolve_divergences(&self) {
         let diverged = self.departures.diverged().into_iter();
         let resolving = diverged.map(|(group, leader)| self.resolve(group, leader));
-        join_all(resolving).await;
+        let is_stalled = join_all(resolving).await.contains(&true);
+        let condition = is_stalled.then(|| Condition {
+            subject: Subject::Rows,
+            severity: Severity::AtRisk,
+            summary: "writes are blocked until nodes that were restored from snapshots have a quorum to merge newer writes".to_owned(),
+            remedy: "Start the unreachable nodes, or run `atoll node recover` if they are lost.".to_owned(),
+        });
+        self.conditions.set("divergence", condition);
     }
 
-    async fn resolve(&self, group: GroupId, leader: StoredVote) {
-        let Some(node) = leader.leader.node() else { return };
+    /// Returns whether the merge is waiting for a quorum.
+    async fn resolve(&self, group: GroupId, leader: StoredVote) -> bool {
+        let Some(node) = leader.leader.node() else { return false };
         let requests = group
             .partitions()
             .map(|partition| self.request_merge(node, partition, leader.term));
         let response = combine(join_all(requests).await);
-        let is_unmerged = matches!(
-            response,
-            Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { .. }))
-        );
-        let mut is_discarded = false;
         self.departures.update(group, |departure| {
             self.on_response(group, departure, (node, leader), response.as_ref());
-            is_discarded = is_unmerged && departure.is_leaving;
         });
-        if is_discarded {
-            // The replica may have the only record that rights of bounded counters were spent.
-            let replica = Arc::clone(&self.local_replica);
-            if let Ok(Err(error)) = self.database.run(move |store| replica.declare_loss(store)).await {
-                tracing::error!(%group, %error, "failed to record the loss of a discarded replica");
-            }
-        }
+        matches!(response, Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { .. })))
     }
 
     /// Requests the merge of one partition. Returns `None` if the leader does not respond or the
@@ -111,7 +102,7 @@ impl Salvager {
         (node, leader): (NodeId, StoredVote),
         response: Option<&GroupResponse>,
     ) {
-        let (now, region) = (self.consensus.now(), self.consensus.region);
+        let region = self.consensus.region;
         let Some(divergence) = departure
             .divergence
             .as_mut()
@@ -124,24 +115,8 @@ impl Salvager {
                 %region, %group, leader = %node,
                 "rebuilding a replica that diverged when other nodes were restored from a snapshot; the leader has all of its writes"
             ),
-            Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { missing_changes })) => {
-                if divergence.stalled_since.is_none() {
-                    tracing::error!(
-                        %region, %group, leader = %node, missing_changes,
-                        "this replica has writes that the restored nodes are missing, and merging them needs a quorum: start the region's other nodes"
-                    );
-                }
-                if now.millis_since(*divergence.stalled_since.get_or_insert(now)) < SALVAGE_TIMEOUT_MS {
-                    return;
-                }
-                self.groups.counts.discarded_replicas.increment();
-                tracing::error!(
-                    %region, %group, leader = %node, missing_changes,
-                    "discarding a replica that diverged when other nodes were restored from a snapshot, because the group has no quorum without it; changes that no other region received are lost"
-                );
-            }
             Some(GroupResponse::NotLeader(_)) => return departure.divergence = None,
-            _ => return divergence.stalled_since = None,
+            _ => return,
         }
         divergence.is_resolved = true;
         departure.is_leaving = true;

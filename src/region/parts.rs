@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 
 use crate::catalog::homes::Homes;
 use crate::catalog::quotas::Quotas;
+use crate::health::conditions::Conditions;
 use crate::health::monitor::HealthMonitor;
 use crate::health::scrub::ScrubState;
 use crate::model::consensus::{LocalMembership, ReplicationFactor};
@@ -102,6 +103,7 @@ pub(crate) struct RaftParts {
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) homes: Arc<Homes>,
     pub(crate) health: Arc<HealthMonitor>,
+    pub(crate) conditions: Arc<Conditions>,
     pub(crate) scrub: Arc<ScrubState>,
     pub(crate) violations: Arc<Violations>,
     pub(crate) peer_handler: Arc<RequestHandlerSlot>,
@@ -205,6 +207,7 @@ impl RaftParts {
             applied_at_last_check: BTreeMap::new(),
         };
         let surveyor = Arc::new(Surveyor {
+            departures: Arc::clone(&departures),
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
             client: Arc::clone(&client),
@@ -236,8 +239,7 @@ impl RaftParts {
             groups: Arc::clone(&self.groups),
             table: Arc::clone(&self.table),
             salvage: self.salvage,
-            local_replica: Arc::clone(&self.local_replica),
-            database: self.database.clone(),
+            conditions: self.conditions,
         });
         let dropper = Arc::new(ReplicaDropper {
             consensus: Arc::clone(&consensus),

@@ -18,6 +18,7 @@ use crate::model::tick::Tick;
 use crate::raft::Group;
 use crate::region::client::NodeClient;
 use crate::region::consensus::Consensus;
+use crate::region::departures::Departures;
 use crate::region::group_partitions::GroupPartitions;
 use crate::region::group_state::{GroupState, Recovery};
 use crate::region::running::RunningGroups;
@@ -40,6 +41,7 @@ struct Pending {
 
 /// Runs both sides of the survey with which a restarted node rejoins its groups.
 pub(super) struct Surveyor {
+    pub(super) departures: Arc<Departures>,
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) client: Arc<NodeClient>,
@@ -239,6 +241,9 @@ impl Surveyor {
         report.last_incarnation = report
             .last_incarnation
             .max(in_vector.unwrap_or(report.last_incarnation));
+        if self.departures.is_diverged(group) {
+            report.exclude_from_quorum();
+        }
         Some(report)
     }
 }

@@ -167,8 +167,6 @@ pub struct GroupCounts {
     pub snapshots_sent: Counter,
     /// Partition snapshots received from other nodes.
     pub snapshots_received: Counter,
-    /// Diverged replicas that were dropped before the leader could merge their changes.
-    pub discarded_replicas: Counter,
     /// Groups that were rebuilt on this node after losing their quorum.
     pub rebuilds: Counter,
 }

@@ -185,7 +185,7 @@ pub enum SalvageProgress {
     Done,
     /// The leader is merging the replica's rows.
     InProgress,
-    /// The leader cannot commit a merge until the diverged replica has been replaced.
+    /// The leader cannot commit a merge because it has no quorum without the diverged replica.
     NoQuorum {
         /// Number of changes that the replica has and the leader does not.
         missing_changes: u64,

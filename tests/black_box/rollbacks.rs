@@ -163,6 +163,35 @@ async fn restored_majority_merges_the_writes_of_an_intact_node_that_returns_late
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts a region twice and recovers its quorum"]
+async fn intact_node_is_merged_after_a_restored_node_is_lost() {
+    let cluster = Cluster::builder().regions(1).nodes(3).start().await;
+    let (restored, intact) = cluster.nodes().split_at(2);
+    take_snapshots(restored).await;
+    write(&intact[0], "rolled-back", "local_quorum").await;
+    cluster.converged().await;
+    stop(cluster.nodes()).await;
+    restore(restored);
+    start(restored, &[]).await;
+    write(&restored[0], "late", "local_quorum").await;
+    restored[1].kill();
+    start(intact, &[]).await;
+    let run = |arguments: &[&str]| atoll(&[arguments, &["--endpoint", &intact[0].url()]].concat());
+    wait_until("the status reports the blocked merge", async || {
+        let status = run(&["status"]).stdout;
+        check(status.contains("restored from snapshots"), status)
+    })
+    .await;
+    run(&["node", "recover", &restored[1].node(), "--yes"]).expect(0);
+    write(&intact[0], "recovered", "local_quorum").await;
+    wait_until("both histories are merged", async || {
+        let count = restored[0].keys("shop").await.len();
+        check(count == 3 * WRITES, format!("{count} keys"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn restored_single_node_region_loses_no_write_while_its_peers_are_down() {
     let cluster = Cluster::start_single_node_regions().await;
     let (us, peers) = cluster.nodes().split_at(1);

@@ -111,6 +111,9 @@ fn group_is_rebuilt_if_no_survivor_can_be_elected() {
     };
     let old = || replica("a b e", 5, 5);
     assert_eq!(recover(old(), old(), empty()), Err(RecoverError::HasQuorum));
+    let mut diverged = old();
+    diverged.exclude_from_quorum();
+    assert!(recover(old(), diverged, empty()).is_ok());
     // The lost nodes were about to take over the group.
     assert!(recover(old(), replica("a b e|b d e", 5, 6), empty()).is_ok());
     // The group moved to the lost nodes while `a` was offline.

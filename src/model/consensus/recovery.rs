@@ -62,6 +62,14 @@ pub struct ReplicaReport {
     pub members: Members,
 }
 
+impl ReplicaReport {
+    /// Makes `atoll node recover` count this replica toward no quorum, by requiring a log that no
+    /// candidate has. A diverged replica votes, but rejects all entries until it has been merged.
+    pub fn exclude_from_quorum(&mut self) {
+        self.dropped_log = Some((Term(u64::MAX), self.vote.1, RaftIndex::default()));
+    }
+}
+
 /// An empty replica.
 #[cfg(test)]
 impl Default for ReplicaReport {

@@ -60,6 +60,7 @@ pub(crate) fn build(
         // just before the restart.
         earliest_incarnation: membership.replica.max(Incarnation(started.0.saturating_add(1))),
         forces_new_incarnation: ports.new_incarnation,
+        conditions: Arc::clone(&node.conditions),
         retained_entries: ports.raft_entries_kept,
         supervisor: ports.supervisor.subtree("raft"),
         connections: peers.local_peers(),

@@ -269,7 +269,10 @@ async fn interrupted_pack_is_deleted_once_its_chunks_are_in_another_pack() {
         pack: PackId(1),
         ..listed
     };
-    shards.put(interrupted, Tier::Warm, body("x"), description).await.unwrap();
+    shards
+        .put(interrupted, Tier::Warm, body("x"), description)
+        .await
+        .unwrap();
     assert!(scan(&nodes[0], "rebuild").await.is_empty());
     assert!(!shards.ids().contains(&interrupted));
     assert!(is_readable(&nodes[0], "STANDARD_IA").await);

@@ -249,7 +249,11 @@ impl<'a> Orphans<'a> {
         let is_erased = self
             .erased
             .is_some_and(|owners| contents.is_none_or(|(_, need)| !need.garbage_owners.is_disjoint(owners)));
-        if !is_deleted && !is_erased && !self.quarantine.hold(kind, id).await? && !Box::pin(self.is_duplicate(contents)).await? {
+        if !is_deleted
+            && !is_erased
+            && !self.quarantine.hold(kind, id).await?
+            && !Box::pin(self.is_duplicate(contents)).await?
+        {
             return Ok(false);
         }
         let is_needed = match contents {

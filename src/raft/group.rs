@@ -461,6 +461,7 @@ impl Group {
             | GroupRequest::Survey(_)
             | GroupRequest::Recover(_)
             | GroupRequest::Salvage { .. }
+            | GroupRequest::Contents(_)
             | GroupRequest::Committed(_) => Err(GroupRpcError("the request is not a Raft RPC".to_owned())),
         }
     }

@@ -23,6 +23,8 @@ pub(super) struct Divergence {
 pub(super) struct Departure {
     /// Whether this node is about to drop its replica.
     pub(super) is_leaving: bool,
+    /// Whether the replica is dropped to free a full disk, although this node stays a member.
+    pub(super) is_outdated: bool,
     /// Set while this node's replica conflicts with the leader's log.
     pub(super) divergence: Option<Divergence>,
     /// Raft vote of the leader that approved the drop. While set, the replica may be partially
@@ -120,6 +122,7 @@ impl Departures {
     pub(super) fn finish(&self, group: GroupId) {
         self.update(group, |departure| {
             (departure.is_leaving, departure.approved_by) = (false, None);
+            departure.is_outdated = false;
         });
     }
 }

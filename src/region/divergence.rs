@@ -58,7 +58,9 @@ impl Salvager {
 
     /// Returns whether the merge is waiting for a quorum.
     async fn resolve(&self, group: GroupId, leader: StoredVote) -> bool {
-        let Some(node) = leader.leader.node() else { return false };
+        let Some(node) = leader.leader.node() else {
+            return false;
+        };
         let requests = group
             .partitions()
             .map(|partition| self.request_merge(node, partition, leader.term));
@@ -66,7 +68,10 @@ impl Salvager {
         self.departures.update(group, |departure| {
             self.on_response(group, departure, (node, leader), response.as_ref());
         });
-        matches!(response, Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { .. })))
+        matches!(
+            response,
+            Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { .. }))
+        )
     }
 
     /// Requests the merge of one partition. Returns `None` if the leader does not respond or the

@@ -26,6 +26,7 @@ use crate::region::departures::Departures;
 use crate::region::directory::GroupDirectory;
 use crate::region::divergence::Salvager;
 use crate::region::group_partitions::GroupPartitions;
+use crate::region::outdated::OutdatedReplicas;
 use crate::region::running::RunningGroups;
 use crate::storage::Database;
 use crate::storage::partition::{ReplicaDrop, SnapshotError};
@@ -44,12 +45,13 @@ const CONFIRM_ATTEMPTS_MAX: usize = 20;
 /// Delay between retries while dropping a replica.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Finds and deletes surplus and diverged replicas.
+/// Finds and deletes surplus, diverged and outdated replicas.
 pub(super) struct ReplicaDropper {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) departures: Arc<Departures>,
     pub(super) directory: Arc<GroupDirectory>,
+    pub(super) outdated: Arc<OutdatedReplicas>,
     pub(super) salvager: Arc<Salvager>,
     pub(super) partitions: Arc<GroupPartitions>,
     pub(super) database: Database,
@@ -59,9 +61,10 @@ impl ReplicaDropper {
     /// Finds surplus and diverged replicas and stops their groups. The runner of each stopped group
     /// then calls [`Self::drop_replica`].
     pub(super) async fn stop_unwanted_groups(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
-        // Both steps mark replicas as leaving, so they must not run concurrently.
+        // These steps mark replicas as leaving, so they must not run concurrently.
         self.leave_unwanted().await;
         self.salvager.resolve_divergences().await;
+        Box::pin(self.leave_outdated()).await;
         let leaving = self.running.select(&self.departures.leaving()).into_iter();
         join_all(leaving.map(|raft| async move { raft.stop().await })).await;
         Ok(())
@@ -104,12 +107,29 @@ impl ReplicaDropper {
         }
     }
 
+    /// Marks one replica to be dropped if that frees a full disk.
+    async fn leave_outdated(&self) {
+        if self.departures.leaving().is_empty()
+            && let Some(group) = self.outdated.find().await
+            && !self.departures.is_diverged(group)
+        {
+            tracing::warn!(%group, "replacing a replica that cannot apply deletes because the disk is full");
+            self.departures.update(group, |departure| {
+                departure.is_leaving = true;
+                departure.is_outdated = true;
+            });
+        }
+    }
+
     /// Confirms with the group's leader that the local replica can be dropped, and returns that
     /// leader's Raft vote. Returns `None` if the replica is still needed or no leader responds.
     async fn confirm_drop(&self, group: GroupId) -> Option<StoredVote> {
         if mutation::is_on(Mutation::DropReplicaUnconfirmed) {
             let vote = self.database.store.get(Family::Raft, &raft::vote(group));
             return decode_vote(&vote.ok()??).ok();
+        }
+        if self.departures.update(group, |departure| departure.is_outdated)? {
+            return Some(self.outdated.superseding(group).await?.vote);
         }
         for _ in 0..CONFIRM_ATTEMPTS_MAX {
             let reports = self.directory.fetch_memberships(&[group].into()).await;

@@ -7,7 +7,7 @@
 //!    `departures`, `commit_index`, `group_partitions` and `dispatcher`.
 //! 2. Protocols that address groups: `voting`, `leases`, `leaders`, `heartbeats`, `transport`,
 //!    `elections`, `transfers`, `log_upkeep`, `recovery`, `directory`, `reconcile`, `divergence`,
-//!    `dropping` and `rebuilding`.
+//!    `outdated`, `dropping` and `rebuilding`.
 //! 3. The interface for higher layers, which addresses partitions: [`Router`], [`ReadIndex`],
 //!    [`LeaderWrites`], [`Membership`] and [`QuorumRecovery`].
 //! 4. Drivers: `peers` and `service` handle requests from other nodes, and `tasks` supervises
@@ -36,6 +36,7 @@ mod lost_quorum;
 mod membership;
 mod node_health;
 pub mod nodes_view;
+mod outdated;
 mod parts;
 mod pauses;
 pub(crate) mod peers;

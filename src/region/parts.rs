@@ -36,6 +36,7 @@ use crate::region::log_upkeep::{LogPurger, LogUpkeep};
 use crate::region::lost_quorum::QuorumRecovery;
 use crate::region::membership::Membership;
 use crate::region::node_health::HealthPoller;
+use crate::region::outdated::OutdatedReplicas;
 use crate::region::pauses::PauseSync;
 use crate::region::peers::GroupEndpoints;
 use crate::region::read_index::ReadIndex;
@@ -241,7 +242,15 @@ impl RaftParts {
             salvage: self.salvage,
             conditions: self.conditions,
         });
+        let outdated = Arc::new(OutdatedReplicas {
+            consensus: Arc::clone(&consensus),
+            client: Arc::clone(&client),
+            directory: Arc::clone(&directory),
+            partitions: Arc::clone(&partitions),
+            stalls: Mutex::default(),
+        });
         let dropper = Arc::new(ReplicaDropper {
+            outdated: Arc::clone(&outdated),
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
             departures: Arc::clone(&departures),
@@ -312,6 +321,7 @@ impl RaftParts {
         });
 
         let service = GroupService {
+            outdated,
             consensus: Arc::clone(&consensus),
             transport: Arc::clone(&transport),
             reads: Arc::clone(&reads),

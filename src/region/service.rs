@@ -14,6 +14,7 @@ use crate::region::disk::DiskWatch;
 use crate::region::divergence::Salvager;
 use crate::region::lost_quorum::QuorumRecovery;
 use crate::region::membership::Membership;
+use crate::region::outdated::OutdatedReplicas;
 use crate::region::read_index::ReadIndex;
 use crate::region::recovery::Surveyor;
 use crate::region::transfers::Transfers;
@@ -35,6 +36,7 @@ pub(super) struct GroupService {
     pub(super) transfers: Arc<Transfers>,
     pub(super) surveyor: Arc<Surveyor>,
     pub(super) recovery: Arc<QuorumRecovery>,
+    pub(super) outdated: Arc<OutdatedReplicas>,
     pub(super) salvager: Arc<Salvager>,
     pub(super) directory: Arc<GroupDirectory>,
     pub(super) disk: Arc<DiskWatch>,
@@ -89,6 +91,7 @@ impl GroupService {
             GroupRequest::Recover(step) => {
                 GroupResponse::Recovered(Box::pin(self.recovery.handle_step(step)).await)
             }
+            GroupRequest::Contents(group) => GroupResponse::Contents(self.outdated.contents(group).await),
             GroupRequest::Members => self.membership.handle_members().await,
             GroupRequest::Groups(wanted) => GroupResponse::Groups(self.directory.led_groups(&wanted).await),
             GroupRequest::Append { group, .. }

@@ -121,7 +121,10 @@ async fn crash_fails_only_the_writes_in_flight() {
     })
     .await;
     committer.submit(put(), Durability::Synced, later);
-    assert!(matches!(outcomes.recv(), Ok(("in flight", Err(StoreError::OutcomeUnknown { .. })))));
+    assert!(matches!(
+        outcomes.recv(),
+        Ok(("in flight", Err(StoreError::OutcomeUnknown { .. })))
+    ));
     for name in ["queued", "later"] {
         assert_eq!(outcomes.recv(), Ok((name, Ok(()))));
     }

@@ -37,7 +37,11 @@ pub fn spawn_thread(
     mut body: impl FnMut() + Send + 'static,
 ) -> io::Result<(JoinHandle<()>, ThreadExit)> {
     let exit = ThreadExit::default();
-    let ThreadExit { exited, panicked, last_panic } = exit.clone();
+    let ThreadExit {
+        exited,
+        panicked,
+        last_panic,
+    } = exit.clone();
     let thread = Builder::new().name(name.to_owned()).spawn(move || {
         let _signal_exit = exited.drop_guard();
         while let Err(payload) = catch_unwind(AssertUnwindSafe(&mut body)) {

@@ -3,7 +3,7 @@
 //!
 //! Variant order is part of the wire format, so only append new variants.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -136,6 +136,21 @@ pub enum GroupRequest {
     },
     /// From the node that coordinates `atoll node recover`: execute one step.
     Recover(RecoveryStep),
+    /// From a member with a full disk, to any node: describe the data of this group. Release 1.0.0
+    /// responds with an error.
+    Contents(GroupId),
+}
+
+/// A leader's response to [`GroupRequest::Contents`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupContents {
+    /// The leader's vote.
+    pub vote: StoredVote,
+    /// A recently committed entry.
+    pub committed: StoredLogId,
+    pub vectors: BTreeMap<PartitionId, VersionVector>,
+    /// Size of the group's partitions.
+    pub bytes: u64,
 }
 
 /// A step of the recovery from a lost quorum.
@@ -300,6 +315,8 @@ pub enum GroupResponse {
     SnapshotFinished(StoredVote),
     /// Response to `Recover`: success once the step is durable, or a human-readable error.
     Recovered(Result<(), String>),
+    /// Response to `Contents`. `None` unless the responder is the leader and reaches all members.
+    Contents(Option<GroupContents>),
 }
 
 /// The payload of a Raft entry proposed by a leader.
@@ -369,6 +386,7 @@ impl GroupRequest {
             | Self::Survey(_)
             | Self::Recover(_)
             | Self::Salvage { .. }
+            | Self::Contents(_)
             | Self::LocalThrough => None,
         }
     }

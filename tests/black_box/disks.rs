@@ -444,3 +444,27 @@ async fn deleting_packed_objects_frees_a_full_disk() {
     region.use_up_space();
     region.delete_some(&urls).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits until the replicas count as stalled"]
+async fn deletes_free_a_follower_that_has_stopped_replicating() {
+    let Some(region) = SmallRegion::start(3, "", "").await else {
+        return;
+    };
+    for volume in &region.volumes[1..] {
+        let mut mount = Command::new("mount");
+        mount.args(["-o", "remount,size=512m"]).arg(volume.path());
+        assert!(mount.status().unwrap().success());
+    }
+    let node = &region.cluster.nodes()[2];
+    for number in 0..120 {
+        let url = format!("{}/v1/data/shop/registers/a{number}", node.url());
+        // The full node rejects writes until it has transferred its leadership.
+        wait_until("the majority stores the value", async || region.put(&url).await).await;
+    }
+    for number in 4..120 {
+        node.delete(&format!("a{number}")).await.expect(204);
+    }
+    region.wait_for_space().await;
+    region.cluster.converged().await;
+}

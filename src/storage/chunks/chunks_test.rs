@@ -534,7 +534,10 @@ async fn writer_continues_after_a_panic() {
     let chunks = harness.chunks();
     let before = chunks.put(sample_bytes(0, 1000).into()).await.unwrap();
     let broken: IsUsed = Arc::new(|_| panic!("injected panic in the chunk writer"));
-    chunks.remove(&[before], Duration::ZERO, broken).await.unwrap_err();
+    chunks
+        .remove(&[before], Duration::ZERO, broken)
+        .await
+        .unwrap_err();
     let after = chunks.put(sample_bytes(1, 1000).into()).await.unwrap();
     assert_eq!(chunks.has(&[before, after]).await.unwrap(), [true; 2]);
     assert!(findings(harness.data.path(), &harness.store).is_empty());

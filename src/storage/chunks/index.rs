@@ -116,7 +116,10 @@ impl Index {
     pub(super) fn draining_files(&self) -> Vec<(SegmentNumber, PathBuf)> {
         let mut homes = self.homes.lock().clone();
         homes.retain(|_, disk| disk.is_draining() && !disk.is_read_only());
-        homes.into_keys().filter_map(|number| Some((number, self.path(number)?))).collect()
+        homes
+            .into_keys()
+            .filter_map(|number| Some((number, self.path(number)?)))
+            .collect()
     }
 
     /// Returns the usage of every indexed segment.

@@ -418,7 +418,10 @@ impl Writer {
     pub(super) fn evacuate_segment(&self, number: SegmentNumber) -> Result<bool, StoreError> {
         let index = &self.reader.index;
         let is_open = self.segment.as_ref().is_some_and(|open| open.number == number);
-        let Some(source) = index.disk_of(number).filter(|disk| disk.is_draining() && !is_open) else {
+        let Some(source) = index
+            .disk_of(number)
+            .filter(|disk| disk.is_draining() && !is_open)
+        else {
             return Ok(false);
         };
         let from = segment::path(&index.directory(&source), number);

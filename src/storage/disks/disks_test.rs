@@ -78,7 +78,10 @@ async fn corrupt_and_undecodable_segments_leave_a_draining_disk() {
     let store = Arc::new(MemoryStore::new());
     let chunks = FileChunks::open(disks.clone(), store, None, Arc::new(SystemClock::default())).unwrap();
     chunks.put(Bytes::from("corrupt").into()).await.unwrap();
-    let segment = |disk: &str, number: u32| data.path().join(format!("{disk}/{CHUNKS_DIRECTORY}/{number:010}.segment"));
+    let segment = |disk: &str, number: u32| {
+        data.path()
+            .join(format!("{disk}/{CHUNKS_DIRECTORY}/{number:010}.segment"))
+    };
     let mut corrupt = fs::read(segment("a", 1)).unwrap();
     *corrupt.last_mut().unwrap() ^= 1;
     fs::write(segment("a", 1), &corrupt).unwrap();

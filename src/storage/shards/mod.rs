@@ -254,7 +254,10 @@ impl Files {
             if to.exists() && fs::read(&to).ok().as_ref() != Some(&bytes) {
                 continue;
             }
-            let written = target.disk.check_mounted().and_then(|()| write_file(&target.disk, &to, &bytes));
+            let written = target
+                .disk
+                .check_mounted()
+                .and_then(|()| write_file(&target.disk, &to, &bytes));
             written.map_err(|error| target.disk.on_write_error(&error))?;
             fs::remove_file(&from).map_err(|error| source.disk.on_write_error(&error))?;
         }

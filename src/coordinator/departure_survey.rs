@@ -248,7 +248,12 @@ impl DepartureSurvey {
     async fn missing_in(&self, region: RegionId, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
         let mut copies = BTreeMap::<ChunkId, usize>::new();
         let mut wanted = BTreeSet::new();
-        for connection in self.peers.connections(&region) {
+        let connections = self.peers.connections(&region);
+        // The departure leaves a single copy, which no scrub could repair afterward.
+        let is_last_copy = self.peers.local_state() == Some(MemberState::Leaving)
+            && self.peers.voters().len() == 1
+            && connections.len() == 1;
+        for connection in connections {
             if chunks.is_empty() {
                 break;
             }
@@ -260,14 +265,34 @@ impl DepartureSurvey {
             // A node that does not respond counts as having none of the chunks.
             let Ok(missing) = missing.await else { continue };
             wanted.extend(missing);
-            let present = self.chunk_replicator.probe_chunks(&source, &chunks).await;
-            for (id, is_present) in chunks.iter().zip(present.unwrap_or_default()) {
+            let present = if is_last_copy {
+                Box::pin(self.read_back(&source, &chunks)).await
+            } else {
+                self.chunk_replicator
+                    .probe_chunks(&source, &chunks)
+                    .await
+                    .unwrap_or_default()
+            };
+            for (id, is_present) in chunks.iter().zip(present) {
                 *copies.entry(*id).or_default() += usize::from(is_present);
             }
             chunks.retain(|id| copies.get(id).is_none_or(|count| *count < 2));
         }
         chunks.retain(|id| copies.get(id) != Some(&1) || wanted.contains(id));
         chunks
+    }
+
+    /// Downloads chunks, and returns whether each is intact. The result ends at a failed request.
+    async fn read_back(&self, source: &ChunkSource, ids: &[ChunkId]) -> Vec<bool> {
+        let mut intact = Vec::new();
+        while intact.len() < ids.len() {
+            let remaining = &ids[intact.len()..];
+            let Ok(chunks) = self.chunk_replicator.get_chunks(source, remaining).await else {
+                break;
+            };
+            intact.extend(chunks.iter().map(Option::is_some));
+        }
+        intact
     }
 
     /// Checks that every other voter has the changes and the chunks that this region has now.

@@ -274,3 +274,22 @@ async fn decommission_waits_for_a_second_copy_in_the_remaining_region() {
     .await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn decommission_repairs_a_corrupt_last_copy() {
+    let builder = TestCluster::builder().region("eu", 1).region("us", 1);
+    let mut cluster = builder.start_with_bucket().await;
+    let us = cluster.node("us-1");
+    upload(us, "photos").await;
+    until(async || !cluster.disk("eu-1").chunks.ids().is_empty()).await;
+    for id in us.disk.chunks.ids() {
+        us.disk.chunks.corrupt(&id);
+    }
+    us.write("POST /v1/cluster/regions/eu/decommission", "").await;
+    until(async || us.request_ok("GET /v1/cluster/regions/eu", "").await.json()["state"] == "removed").await;
+    cluster.stop_node("eu-1").await;
+    let us = cluster.node("us-1");
+    let version = us.find_object("a").await.unwrap();
+    us.read_object("a", &version, 0..50_000).await.unwrap();
+    cluster.stop().await;
+}

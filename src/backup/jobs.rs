@@ -44,6 +44,12 @@ const PENDING_MAX: usize = 32;
 #[display("{_0:016x}")]
 pub(crate) struct JobId(pub(super) u64);
 
+impl JobId {
+    pub(super) fn requested_at(self) -> WallTime {
+        WallTime::from_millis(self.0 >> 20)
+    }
+}
+
 impl FromStr for JobId {
     type Err = RegionError;
 

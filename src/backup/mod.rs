@@ -15,7 +15,7 @@
 //! - `image` reconstructs the rows as of a time. `restore` and `reconcile` write them to the cluster.
 //! - `settings` and `system_records` restore everything else, and `lost_objects` repairs object data.
 //! - `placement` keeps restored data in its placement, and `restore_guard` closes a placement whose
-//!   data is missing.
+//!   data is missing. `outdated` rejects the backups of outdated recovery secrets.
 
 mod archiver;
 #[cfg(test)]
@@ -32,6 +32,7 @@ mod image;
 mod jobs;
 mod lost_objects;
 pub(crate) mod manifest;
+mod outdated;
 mod owned_cold;
 mod placement;
 #[cfg(test)]

@@ -17,6 +17,7 @@ use crate::backup::image::{Contents, END, Image};
 use crate::backup::jobs::{Job, Progress};
 use crate::backup::lost_objects::ObjectRepair;
 use crate::backup::manifest::Manifest;
+use crate::backup::outdated::check_current;
 use crate::backup::placement::{self, PlacementPlan};
 use crate::backup::reconcile::Reconciler;
 use crate::backup::restore_point::{Cut, find_restore_point};
@@ -255,6 +256,9 @@ impl<'a> Restore<'a> {
             return request.conclude(progress, format!("{summary} in {}", job.region));
         }
         let (manifest, cut) = find_restore_point(backups, job, request.point, target, progress).await?;
+        if request.is_whole_cluster() && request.point == RestorePoint::Newest {
+            Box::pin(check_current(backups, job, &manifest, progress)).await?;
+        }
         let restore = Box::pin(Self::prepare(
             backups,
             request,

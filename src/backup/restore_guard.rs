@@ -29,11 +29,19 @@ impl Backups {
 
     /// Returns the health condition of an engine that is waiting for its data.
     pub(super) fn unrestored_condition(&self) -> Option<Condition> {
-        self.check_restored().is_err().then(|| Condition {
+        self.check_restored().err()?;
+        let alternative = self
+            .scope
+            .name()
+            .map(|name| format!("; without a backup, run `atoll placement open {name} --force`"));
+        Some(Condition {
             subject: Subject::Rows,
             severity: Severity::Lost,
-            summary: "the data has not been restored from its backup".to_owned(),
-            remedy: "see `atoll backup jobs`, and run `atoll backup restore --all`".to_owned(),
+            summary: "the data is missing and has not been restored".to_owned(),
+            remedy: format!(
+                "see `atoll backup jobs`, and run `atoll backup restore --all`{}",
+                alternative.unwrap_or_default()
+            ),
         })
     }
 
@@ -53,18 +61,15 @@ impl Backups {
         self.conditions.set("uncovered-placements", uncovered);
     }
 
-    /// Records in the global engine that this placement is in use and has a backup. If the placement
-    /// later loses all of its copies, it stays closed until it is restored.
+    /// Records in the global engine that this placement is in use. If the placement later loses all
+    /// of its copies, it stays closed until it is restored or opened.
     pub(super) async fn protect_placement(&self) -> Result<(), RegionError> {
         let Some(id) = self.scope.placement else {
             return Ok(());
         };
         let is_protected = || self.scope.global_namespaces.restore.expects_data(id);
-        let is_writer = self.configs.iter().any(|config| {
-            config.placement == Some(id.name) && config.region == Some(self.log.identity.region)
-        });
         let global = &self.global_iam.executor.replicas;
-        if !is_writer || is_protected() || global.is_resyncing() || !self.has_namespaces(id.name) {
+        if is_protected() || global.is_resyncing() || !self.has_namespaces(id.name) {
             return Ok(());
         }
         // A restore writes its expectation before the bindings, so the check is repeated.

@@ -89,7 +89,7 @@ impl Backups {
         let weak = Arc::downgrade(self);
         self.conditions
             .add_probe(move || weak.upgrade()?.unrestored_condition());
-        if !self.configs.is_empty() {
+        if !self.configs.is_empty() || self.scope.placement.is_some() {
             let schedule = Schedule::every(GUARD_INTERVAL);
             supervisor.spawn_periodic(
                 Spec::new("restore-guard"),

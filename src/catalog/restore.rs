@@ -25,6 +25,8 @@ const EXPECTED_PREFIX: &str = "restore:expected:";
 pub struct RestoreState {
     id: AtomicU64,
     is_incomplete: AtomicBool,
+    /// Set in the global engine if the configuration requires a restore.
+    is_required: AtomicBool,
     /// Set in a placement's engine. It is lost together with the placement's data.
     has_data: AtomicBool,
     /// Set in the global engine to the placements that must not serve requests without their data.
@@ -64,6 +66,22 @@ impl RestoreState {
     /// Returns whether a placement is closed unless its engine [has data](Self::has_data).
     pub(crate) fn expects_data(&self, placement: PlacementId) -> bool {
         self.expected.read().contains(&placement)
+    }
+
+    /// Closes the cluster until a restore has started.
+    pub(crate) fn require(&self) {
+        self.is_required.store(true, Ordering::Release);
+    }
+
+    /// Fails if a restore is required, and none has started.
+    pub(crate) fn check_started(&self) -> Result<(), RegionError> {
+        if self.is_required.load(Ordering::Acquire) && self.id() == 0 {
+            return Err(RegionError::unavailable(
+                "this cluster has not been restored from its backup: run `atoll backup restore --all`, \
+                 or remove restore_required from regions.toml to use it without that data",
+            ));
+        }
+        Ok(())
     }
 
     /// Fails while the cluster has only part of its data.

@@ -73,6 +73,8 @@ pub struct BackupConfig {
     pub region: Option<RegionId>,
     /// The placement whose data is backed up, or `None` for the data that all regions store.
     pub placement: Option<PlacementName>,
+    /// Whether the cluster rejects data requests until a whole backup has been restored.
+    pub restore_required: bool,
     /// Interval at which new changes are archived.
     pub interval: Duration,
     /// Interval between base snapshots of each partition.
@@ -92,6 +94,8 @@ pub(super) struct RawBackup {
     placement: Option<Spanned<String>>,
     #[serde(default)]
     read_only: bool,
+    #[serde(default)]
+    restore_required: bool,
     key_file: Option<PathBuf>,
     s3_endpoint: Option<Spanned<String>>,
     s3_region: Option<String>,
@@ -277,6 +281,7 @@ impl Source<'_> {
             },
             region: region.filter(|_| !raw.read_only),
             placement: placement.filter(|name| !name.is_global()),
+            restore_required: raw.restore_required,
             interval: duration("backup.interval_ms", &raw.interval_ms, 30_000)?,
             snapshot_interval,
             verify_interval: match &raw.verify_interval_ms {

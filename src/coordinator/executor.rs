@@ -245,7 +245,7 @@ impl Executor {
         }
     }
 
-    /// Fails while a restore is incomplete, or while this placement is waiting for a restore.
+    /// Fails while a restore is incomplete, or while this engine is waiting for a restore.
     pub(crate) fn check_restored(&self) -> Result<(), RegionError> {
         let restore = &self.namespaces.restore;
         let global = &self.scope.global_namespaces.restore;
@@ -254,6 +254,7 @@ impl Executor {
             .placement
             .filter(|id| !restore.has_data() && global.expects_data(*id))
         else {
+            restore.check_started()?;
             return restore.check_complete();
         };
         let name = id.name;
@@ -262,7 +263,7 @@ impl Executor {
             return Ok(());
         }
         Err(RegionError::unavailable(format!(
-            "placement {name} has not been restored from its backup: run `atoll backup restore --all`, \
+            "placement {name} has lost its data and has not been restored: run `atoll backup restore --all`, \
              or abandon its data with `atoll placement open {name} --force`"
         )))
     }

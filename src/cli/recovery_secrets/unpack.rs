@@ -126,21 +126,6 @@ fn report_other_backups(secrets: &RecoverySecrets, summary: &mut Summary) -> Res
                 "warning: the read-only backup at {location} is left out: to restore it, use the \
                  recovery secrets of the cluster that wrote it"
             ));
-        } else if let BackupLocation::Directory(path) = location {
-            let prefix = format!("{}-", location.to_string().trim_end_matches('/'));
-            let parent = path.parent().unwrap_or(path);
-            for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
-                let sibling = entry.path().display().to_string();
-                if sibling
-                    .strip_prefix(&prefix)
-                    .is_some_and(|suffix| suffix.parse::<u64>().is_ok())
-                {
-                    summary.messages.push(format!(
-                        "warning: {sibling} is from an earlier recovery and may have newer data: to \
-                         restore it, make it the target of the read-only backup in regions.toml"
-                    ));
-                }
-            }
         }
     }
     Ok(())
@@ -164,6 +149,7 @@ fn read_only_backups(original: &Table) -> Vec<Table> {
         }
         backup.insert("name".to_owned(), name.into());
         backup.insert("read_only".to_owned(), true.into());
+        backup.insert("restore_required".to_owned(), true.into());
         backup.remove("region");
     }
     backups

@@ -50,6 +50,9 @@ pub(crate) fn build(
             cluster.objects.quarantine,
         )),
     };
+    if node.scope.placement.is_none() && cluster.backups.iter().any(|backup| backup.restore_required) {
+        node.namespaces.restore.require();
+    }
     let backups = Backups {
         scope: node.scope.clone(),
         placements: Arc::clone(&coordinator.placements),

@@ -18,6 +18,7 @@ use crate::backup::error::BackupError;
 use crate::backup::image::{END, SnapshotParser};
 use crate::backup::jobs::Progress;
 use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWriter, RESERVE, Reference};
+use crate::backup::repair::start_verification;
 use crate::backup::service::Backups;
 use crate::backup::target::Target;
 use crate::config::{BackupConfig, BackupLocation};
@@ -30,6 +31,7 @@ use crate::model::feed::{Cursor, Position};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::PartitionId;
 use crate::model::partition_set::PartitionScope;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::RecordType;
 use crate::model::repair::RowSelection;
 use crate::model::rows::Row;
@@ -226,6 +228,10 @@ impl Archiver {
         if !due.is_empty() {
             progress.start("copying partitions", due.len() as u64);
         }
+        // A snapshot reuses stored chunks. One partition stands for each cycle of snapshots.
+        let needs_verification = snapshots == Snapshots::Due
+            && due.contains(&SYSTEM_PARTITION)
+            && self.config.verify_interval <= self.config.snapshot_interval;
         while let Some(partition) = due.pop_first() {
             if snapshots == Snapshots::All {
                 // The snapshot records the missing chunks again, except for those of deleted objects.
@@ -238,6 +244,9 @@ impl Archiver {
                 self.archive_log(progress).await?;
                 archived_at = Instant::now();
             }
+        }
+        if needs_verification && self.writer.manifest.state.verify_next.is_none() {
+            start_verification(&mut self.writer.manifest);
         }
         // Any remaining batch was empty, and has no files.
         self.writer.unfinished.clear();

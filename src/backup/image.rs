@@ -17,9 +17,11 @@ use crate::backup::batch::{BatchReader, BlobKind};
 use crate::backup::error::BackupError;
 use crate::backup::jobs::Progress;
 use crate::backup::manifest::Manifest;
+use crate::backup::repair::intact;
 use crate::backup::target::{Target, temporary_directory};
+use crate::catalog::namespaces::NamespaceCatalog;
 use crate::model::backup::{Batch, BatchKind, bases_at};
-use crate::model::change::ChangeMeta;
+use crate::model::change::{ChangeMeta, Commit};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Namespace, PartitionCount, PartitionId};
 use crate::model::partition::{Delivery, PartitionState, delivery};
@@ -28,6 +30,7 @@ use crate::model::record::{RecordId, RowId};
 use crate::model::rows::{self, Row};
 use crate::model::workspace::RowSource as _;
 use crate::ports::blocking::BlockingWork;
+use crate::ports::clock::format_wall_time;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::StoredRows;
 use crate::storage::{Cipher, RocksConfig, RocksStore, random_bytes};
@@ -91,8 +94,8 @@ pub(super) struct Image {
     pub(super) partitions: PartitionCount,
     /// The stored names of the namespaces that have, or once had, rows.
     pub(super) namespaces: Mutex<BTreeSet<Namespace>>,
-    /// The partitions that could not be read completely. Their rows must not be used.
-    damaged: Mutex<BTreeSet<PartitionId>>,
+    /// The partitions that could not be read completely. Their rows may be outdated.
+    damaged: Mutex<BTreeMap<PartitionId, Damage>>,
     contents: Contents,
     at: Hlc,
     /// Whether every change up to `at` is known to be archived.
@@ -100,23 +103,60 @@ pub(super) struct Image {
     _directory: TempDir,
 }
 
-/// A batch that is missing or corrupt.
+/// The first batch of a partition that is missing or corrupt.
 struct Damage {
-    /// Position in the manifest.
-    index: usize,
-    partitions: BTreeSet<PartitionId>,
-    error: BackupError,
+    batch: Batch,
+    reason: String,
 }
 
-/// Returns the partition and the position of the snapshot that precedes the snapshot at `index`, if
-/// the log between the two is complete.
-fn previous_snapshot(batches: &[Batch], index: usize, at: Hlc) -> Option<(PartitionId, usize)> {
+/// The reconstruction of one partition, which continues after a damaged batch.
+struct Replay {
+    parser: SnapshotParser,
+    damage: Option<Damage>,
+    /// Whether changes are known to be missing. A damaged log batch may have had none.
+    has_gap: bool,
+}
+
+impl Replay {
+    fn new(partition: PartitionId) -> Self {
+        Self {
+            parser: SnapshotParser::new(partition),
+            damage: None,
+            has_gap: false,
+        }
+    }
+
+    fn on_damage(&mut self, batch: Batch, error: &BackupError) {
+        self.has_gap |= matches!(batch.kind, BatchKind::Snapshot { .. });
+        self.damage.get_or_insert_with(|| Damage {
+            batch,
+            reason: error.to_string(),
+        });
+    }
+
+    /// Skips the unreadable changes on which `commit` depends.
+    fn skip_lost_changes(&mut self, commit: &Commit) {
+        let vector = &mut self.parser.state.vector;
+        if self.damage.is_none() || !matches!(delivery(vector, commit), Delivery::Early) {
+            return;
+        }
+        self.has_gap = true;
+        vector.merge(&commit.deps);
+        if vector.get(&commit.origin) + 1 < commit.first_seq {
+            vector.advance(commit.origin, commit.first_seq - 1);
+        }
+    }
+}
+
+/// Returns the position of the snapshot that precedes the snapshot at `index`, if the log between
+/// the two is complete.
+fn previous_snapshot(batches: &[Batch], index: usize, at: Hlc) -> Option<usize> {
     match batches[index].kind {
         BatchKind::Snapshot {
             partition,
             follows_gap: false,
             ..
-        } => bases_at(&batches[..index], at).remove_entry(&partition),
+        } => bases_at(&batches[..index], at).remove(&partition),
         _ => None,
     }
 }
@@ -124,8 +164,8 @@ fn previous_snapshot(batches: &[Batch], index: usize, at: Hlc) -> Option<(Partit
 impl Image {
     /// Reads the snapshots and replays the log. `reserve_bytes` of disk space are left free.
     ///
-    /// A damaged snapshot is replaced by an older snapshot. A partition that still cannot be read is
-    /// reported as missing, unless it is the system partition, without which the build fails.
+    /// A damaged snapshot is replaced by an older snapshot. Other damage is skipped, so callers
+    /// must use [`Self::check_intact`] or [`Self::report_damage`].
     pub(super) async fn build(
         (target, manifest): (&Target, &Manifest),
         at: Hlc,
@@ -143,39 +183,79 @@ impl Image {
         bases.retain(|partition, _| *partition == SYSTEM_PARTITION || !matches!(contents, Contents::Nothing));
         loop {
             let image = Self::create(manifest, at, contents.clone(), scratch).await?;
-            let damages = image.load(target, manifest, &bases, progress).await?;
+            image.load(target, manifest, &bases, progress).await?;
             let mut has_older = false;
-            for damage in &damages {
-                if let Some((partition, older)) = previous_snapshot(&manifest.batches, damage.index, at) {
-                    progress.warn(&format!("used an older snapshot, because {}", damage.error));
-                    bases.insert(partition, older);
+            for (partition, damage) in &*image.damaged.lock() {
+                let base = bases[partition];
+                if manifest.batches[base] == damage.batch
+                    && let Some(older) = previous_snapshot(&manifest.batches, base, at)
+                {
+                    progress.warn(&format!("used an older snapshot, because {}", damage.reason));
+                    bases.insert(*partition, older);
                     has_older = true;
                 }
             }
-            if has_older {
-                continue;
+            if !has_older {
+                return Ok(image);
             }
-            for damage in damages {
-                if damage.partitions.contains(&SYSTEM_PARTITION) {
-                    return Err(damage.error);
-                }
-                for partition in damage.partitions {
-                    progress.add_missing(
-                        format!("all keys in partition {partition} of {}", partitions.get()),
-                        &damage.error,
-                    );
-                    image.damaged.lock().insert(partition);
-                }
-            }
-            return Ok(image);
         }
     }
 
-    /// Returns whether the state of a record is unknown, because its partition is damaged.
-    pub(super) fn is_unknown(&self, record: &RecordId) -> bool {
-        self.damaged
-            .lock()
-            .contains(&partition_of(&record.namespace, &record.key, self.partitions))
+    /// Checks that the log leads from the restore point `from` to the restore point `through`.
+    pub(super) async fn check_range(
+        (target, manifest): (&Target, &Manifest),
+        (from, through): (Hlc, Hlc),
+        scratch: (&Path, u64),
+        progress: &Progress,
+    ) -> Result<(), BackupError> {
+        let bases = bases_at(&manifest.batches, from);
+        let image = Self::create(manifest, through, Contents::Everything, scratch).await?;
+        image.load(target, manifest, &bases, progress).await?;
+        image.check_intact()
+    }
+
+    pub(super) fn check_intact(&self) -> Result<(), BackupError> {
+        match self.damaged.lock().values().next() {
+            Some(damage) => Err(BackupError::Damaged(damage.reason.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Lists the unreadable part of each damaged partition as missing.
+    pub(super) fn report_damage(&self, progress: &Progress) {
+        for (partition, damage) in &*self.damaged.lock() {
+            let period = match damage.batch.kind {
+                BatchKind::Log { from } => format!("since {}", format_wall_time(from.wall())),
+                _ => format!("before {}", format_wall_time(damage.batch.id.created_at)),
+            };
+            let subject = if *partition == SYSTEM_PARTITION {
+                "settings, access keys, erasures and keys"
+            } else {
+                "keys"
+            };
+            let count = self.partitions.get();
+            progress.add_missing(
+                format!("some changes {period} to the {subject} in partition {partition} of {count}"),
+                &damage.reason,
+            );
+        }
+    }
+
+    /// Reads the namespace settings. The rows reveal any generation whose record is missing.
+    pub(super) fn settings(&self) -> Result<NamespaceCatalog, BackupError> {
+        let settings = NamespaceCatalog::load(&self.store)?;
+        if self.damaged.lock().contains_key(&SYSTEM_PARTITION) {
+        for stored in &*self.namespaces.lock() {
+            settings.on_rows_changed(stored);
+        }}
+        Ok(settings)
+    }
+
+    /// Returns whether a record may be outdated in the image, and therefore must not replace a live
+    /// record. The destination of a whole backup has no records of its own.
+    pub(super) fn is_uncertain(&self, record: &RecordId) -> bool {
+        let partition = partition_of(&record.namespace, &record.key, self.partitions);
+        !matches!(self.contents, Contents::Everything) && self.damaged.lock().contains_key(&partition)
     }
 
     async fn create(
@@ -216,8 +296,7 @@ impl Image {
         manifest: &Manifest,
         bases: &BTreeMap<PartitionId, usize>,
         progress: &Progress,
-    ) -> Result<Vec<Damage>, BackupError> {
-        let mut damages = Vec::new();
+    ) -> Result<(), BackupError> {
         let first = bases.values().copied().min().unwrap_or(0);
         let is_needed = |index: usize| match manifest.batches[index].kind {
             BatchKind::Snapshot { partition, .. } => bases.get(&partition) == Some(&index),
@@ -229,75 +308,93 @@ impl Image {
         let total_bytes = needed.map(|index| manifest.batches[index].bytes).sum();
         progress.start("reading the backup", total_bytes);
         // The partitions whose snapshot has been read and whose log continues.
-        let mut replaying: BTreeMap<PartitionId, SnapshotParser> = BTreeMap::new();
+        let mut replaying: BTreeMap<PartitionId, Replay> = BTreeMap::new();
+        let mut damaged = BTreeMap::new();
         for index in range {
-            let (batch, mut current) = (manifest.batches[index], None);
+            let batch = manifest.batches[index];
             match batch.kind {
                 BatchKind::Snapshot { partition, .. } if is_needed(index) => {
-                    current = Some(partition);
-                    replaying.insert(partition, SnapshotParser::new(partition));
+                    replaying.insert(partition, Replay::new(partition));
                 }
                 BatchKind::Snapshot {
                     partition,
                     follows_gap: true,
                     ..
-                } => drop(replaying.remove(&partition)),
+                } => {
+                    let damage = replaying.remove(&partition).and_then(|replay| replay.damage);
+                    damaged.extend(damage.map(|damage| (partition, damage)));
+                }
                 _ => {}
             }
-            if !is_needed(index) {
-                continue;
-            }
-            let mut unread: Vec<PartitionId> = replaying.keys().copied().collect();
-            unread.retain(|partition| current.is_none_or(|current| current == *partition));
-            let reader = BatchReader::new(target, batch.id);
-            match self
-                .load_batch(&reader, current, &mut replaying, &mut unread, progress)
-                .await
-            {
-                Err(error) if error.is_corruption() => {
-                    let partitions = BTreeSet::from_iter(unread);
-                    replaying.retain(|partition, _| !partitions.contains(partition));
-                    damages.push(Damage {
-                        index,
-                        partitions,
-                        error,
-                    });
-                }
-                loaded => loaded?,
+            if is_needed(index) {
+                self.load_batch(target, batch, &mut replaying, progress).await?;
             }
         }
-        Ok(damages)
+        for (partition, replay) in replaying {
+            let archived = &manifest.header.cursor.position[usize::from(partition.0)];
+            if replay.has_gap || !replay.parser.state.vector.covers_all(archived) {
+                damaged.extend(replay.damage.map(|damage| (partition, damage)));
+            }
+        }
+        *self.damaged.lock() = damaged;
+        Ok(())
     }
 
-    /// Applies a log batch, or the snapshot of the partition `snapshot`. After an error, `unread` has
-    /// the partitions that may have further blobs in the batch.
+    /// Applies the readable parts of a snapshot or log batch.
     async fn load_batch(
         self: &Arc<Self>,
-        reader: &BatchReader,
-        snapshot: Option<PartitionId>,
-        replaying: &mut BTreeMap<PartitionId, SnapshotParser>,
-        unread: &mut Vec<PartitionId>,
+        target: &Target,
+        batch: Batch,
+        replaying: &mut BTreeMap<PartitionId, Replay>,
         progress: &Progress,
     ) -> Result<(), BackupError> {
-        let owner = |kind| match kind {
+        let snapshot = match batch.kind {
+            BatchKind::Snapshot { partition, .. } => Some(partition),
+            _ => None,
+        };
+        let owner = |kind: BlobKind| match kind {
             BlobKind::Records => snapshot,
             BlobKind::Commits(partition) => Some(partition),
             BlobKind::Chunk(_) | BlobKind::References => None,
         };
-        let mut blobs = reader.index().await?;
+        let reader = BatchReader::new(target, batch.id);
+        let mut blobs = match reader.index().await {
+            Err(error) if error.is_corruption() => {
+                for (partition, replay) in replaying {
+                    if snapshot.is_none_or(|only| only == *partition) {
+                        replay.on_damage(batch, &error);
+                    }
+                }
+                return Ok(());
+            }
+            index => index?,
+        };
         blobs.retain(|blob| owner(blob.kind).is_some_and(|partition| replaying.contains_key(&partition)));
-        *unread = blobs.iter().rev().filter_map(|blob| owner(blob.kind)).collect();
-        let mut blobs = reader.read(&blobs);
-        while let Some((blob, plain)) = blobs.try_next().await? {
-            let Some(mut parser) = unread.pop().and_then(|partition| replaying.remove(&partition)) else {
-                continue;
-            };
+        let mut packs = reader.read(&blobs);
+        for blob in blobs {
+            let mut read: Result<_, BackupError> = Ok(intact(packs.try_next().await)?.flatten());
+            // One corrupt blob fails its whole pack, so the remaining blobs are read separately.
+            if matches!(read, Ok(None)) {
+                packs = reader.read(&[]);
+                read = reader.read(std::slice::from_ref(&blob)).try_next().await;
+            }
             progress.advance(blob.stored_bytes());
             progress.add_bytes(blob.stored_bytes());
-            let parser = self
-                .run(move |image| image.apply(&mut parser, blob.kind, &plain).map(|()| parser))
-                .await?;
-            replaying.insert(parser.state.partition, parser);
+            let kind = blob.kind;
+            let Some((partition, mut replay)) = owner(kind).and_then(|id| replaying.remove_entry(&id)) else {
+                continue;
+            };
+            match read {
+                Err(error) if error.is_corruption() => replay.on_damage(batch, &error),
+                Err(error) => return Err(error),
+                // Records span blobs, so a snapshot cannot continue after a gap.
+                Ok(Some((_, plain))) if snapshot.is_none() || !replay.has_gap => {
+                    let applying = self.run(move |image| image.apply(&mut replay, kind, &plain).map(|()| replay));
+                    replay = applying.await?;
+                }
+                Ok(_) => {}
+            }
+            replaying.insert(partition, replay);
         }
         Ok(())
     }
@@ -322,10 +419,10 @@ impl Image {
         }
     }
 
-    fn apply(&self, parser: &mut SnapshotParser, kind: BlobKind, blob: &[u8]) -> Result<(), BackupError> {
+    fn apply(&self, replay: &mut Replay, kind: BlobKind, blob: &[u8]) -> Result<(), BackupError> {
         let mut set = WriteSet::new();
         if kind == BlobKind::Records {
-            for (key, record) in parser
+            for (key, record) in replay.parser
                 .parse(blob)?
                 .iter()
                 .filter(|(key, _)| self.includes(&key.row.record))
@@ -334,10 +431,10 @@ impl Image {
             }
         } else {
             for (id, row) in self.replay(
-                &mut parser.state,
+replay,
                 &codec::decode::<Vec<Bytes>>("archived commits", blob)?,
             )? {
-                let key = RowKey::encode(parser.state.partition, &id);
+                let key = RowKey::encode(replay.parser.state.partition, &id);
                 match row {
                     Some(row) => self.put(&mut set, &id.record, &key, &values::encode_row(&row)),
                     None => set.delete(Family::Rows, &key),
@@ -360,10 +457,11 @@ impl Image {
     /// Applies the commits that precede the cut, and returns the changed rows.
     fn replay(
         &self,
-        state: &mut PartitionState,
+        replay: &mut Replay,
         commits: &[Bytes],
     ) -> Result<BTreeMap<RowId, Option<Row>>, BackupError> {
-        let (partition, mut changed) = (state.partition, BTreeMap::new());
+        let partition = replay.parser.state.partition;
+let mut changed = BTreeMap::new();
         let invalid = |error: &dyn std::error::Error| {
             BackupError::Rejected(format!(
                 "the archived log of partition {partition} cannot be replayed ({error}): use another restore point"
@@ -371,8 +469,12 @@ impl Image {
         };
         for commit in commits {
             let commit = values::decode_commit(commit)?;
+            if commit.last_hlc() > self.at {
+                continue;
+            }
+            replay.skip_lost_changes(&commit);
+            let state = &mut replay.parser.state;
             match delivery(&state.vector, &commit) {
-                _ if commit.last_hlc() > self.at => continue,
                 Delivery::Duplicate => continue,
                 // The last commits before a gap can depend on changes that were never archived.
                 Delivery::Early if !self.is_complete => continue,

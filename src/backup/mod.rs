@@ -46,6 +46,7 @@ mod restore_guard;
 mod restore_point;
 #[cfg(test)]
 mod restore_test;
+mod rows;
 mod service;
 mod settings;
 mod sites;

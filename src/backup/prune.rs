@@ -2,7 +2,7 @@
 //!
 //! Files are deleted only after a manifest without them and a deletion record are durable.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -11,10 +11,10 @@ use crate::backup::batch::{BatchReader, Blob, ChunkHash};
 use crate::backup::chunks::{hash_of, indexes};
 use crate::backup::error::BackupError;
 use crate::backup::jobs::Progress;
-use crate::backup::manifest::{FILES_IN_FLIGHT, ManifestWriter};
-use crate::backup::repair::{intact, remove_replaced_chunks};
-use crate::model::backup::{BatchId, BatchKind, expire};
-use crate::model::hlc::WallTime;
+use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, ManifestWriter};
+use crate::backup::repair::{intact, remove_replaced_chunks, verify_batch};
+use crate::model::backup::{BatchId, BatchKind, bases_at, expire};
+use crate::model::hlc::{Hlc, WallTime};
 
 /// Share of unreferenced data above which a batch of chunks is rewritten. It bounds both the wasted
 /// space and the write amplification.
@@ -28,19 +28,7 @@ pub(super) async fn prune(
     is_exact: bool,
     progress: &Progress,
 ) -> Result<(), BackupError> {
-    let manifest = &mut archiver.writer.manifest;
-    let mut batches = manifest.batches.clone();
-    // The newest restore point that is intact is always kept.
-    let newest = manifest.intact_ranges().pop().unwrap_or_default().1;
-    let cutoff = manifest.state.cut_at(cutoff).min(newest);
-    if expire(&mut batches, &mut manifest.header.timeline, cutoff) {
-        manifest.replace_batches(batches);
-        manifest
-            .state
-            .checkpoints
-            .retain(|checkpoint| checkpoint.latest >= cutoff);
-        manifest.header.needs_sweep = true;
-    }
+    remove_expired(archiver, cutoff, progress).await?;
     remove_replaced_chunks(archiver, progress).await?;
     let Archiver { writer, chunks, .. } = archiver;
     writer.commit_and_delete_released().await?;
@@ -78,6 +66,54 @@ pub(super) async fn prune(
     repack(writer, sparse, progress).await?;
     writer.manifest.header.needs_sweep = writer.manifest.state.needs_repair();
     writer.commit_and_delete_released().await
+}
+
+/// Removes the expired snapshots and log batches from the manifest, unless a batch that replaces
+/// them turns out to be damaged.
+async fn remove_expired(archiver: &mut Archiver, cutoff: WallTime, progress: &Progress) -> Result<(), BackupError> {
+    let manifest = &archiver.writer.manifest;
+    let mut batches = manifest.batches.clone();
+    let mut timeline = manifest.header.timeline.clone();
+    // The newest restore point that is intact is always kept.
+    let newest = manifest.intact_ranges().pop().unwrap_or_default().1;
+    let cutoff = manifest.state.cut_at(cutoff).min(newest);
+    if !expire(&mut batches, &mut timeline, cutoff) {
+        return Ok(());
+    }
+    for id in replacements(manifest, timeline.ranges[0].0) {
+        verify_batch(archiver, id, progress).await?;
+        if archiver.writer.manifest.state.damaged.contains_key(&id) {
+            return Ok(());
+        }
+    }
+    let manifest = &mut archiver.writer.manifest;
+    manifest.replace_batches(batches);
+    manifest.header.timeline = timeline;
+    manifest.header.needs_sweep = true;
+    manifest.state.checkpoints.retain(|checkpoint| checkpoint.latest >= cutoff);
+    Ok(())
+}
+
+/// Returns the batches to verify before `oldest` becomes the oldest restore point: the snapshots
+/// that lose their predecessors, and the preceding object data that no verification has read.
+fn replacements(manifest: &Manifest, oldest: Hlc) -> Vec<BatchId> {
+    let bases = bases_at(&manifest.batches, oldest);
+    let count = bases.values().max().map_or(0, |last| last + 1);
+    let mut partitions = BTreeSet::new();
+    let mut ids = Vec::new();
+    for (index, batch) in manifest.batches[..count].iter().enumerate() {
+        let is_replacement = match batch.kind {
+            BatchKind::Snapshot { partition, .. } => {
+                !partitions.insert(partition) && bases.get(&partition) == Some(&index)
+            }
+            BatchKind::Chunks => !partitions.is_empty() && Some(batch.id.created_at) > manifest.state.verified_at,
+            BatchKind::Log { .. } => false,
+        };
+        if is_replacement && !manifest.state.damaged.contains_key(&batch.id) {
+            ids.push(batch.id);
+        }
+    }
+    ids
 }
 
 /// Returns the chunks that the restore points need, or `None` if a repair must come first.

@@ -4,41 +4,34 @@
 //! bucket, versions that were written after the restore point remain as noncurrent versions.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures_util::stream::{self, BoxStream};
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::backup::error::BackupError;
 use crate::backup::image::Image;
 use crate::backup::lost_objects::{Checked, ObjectRepair};
 use crate::backup::restore::{Restore, retry};
-use crate::backup::service::Backups;
+use crate::backup::rows::{Pages, current_version, has_chunks, is_delete_marker, is_versioned, live_pages, pages, reader_of, row_name, size_of_data};
 use crate::catalog::kms_keys;
 use crate::coordinator::kms_keys::KmsError;
 use crate::model::bucket::{ObjectQuery, Versioning};
 use crate::model::errors::RegionError;
 use crate::model::feed::{Event, Selector, Value};
 use crate::model::hlc::WallTime;
-use crate::model::ids::{Key, Namespace, PartitionCount, PartitionId};
+use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::notification::{Cause, EventType, Notification};
 use crate::model::object::{NULL_VERSION, ObjectBytes, ObjectVersion};
-use crate::model::partitioning::partition_of;
 use crate::model::record::{RecordId, RecordType, RowId};
 use crate::model::request::{Action, Operation, Precondition, Query, Transaction, WriteRequest};
 use crate::model::restore::{are_equivalent, effective_version, transactions};
 use crate::model::results::{ObjectView, QueryResult};
-use crate::model::rows::ObjectSummary;
 use crate::objects::{Destination, StoreFailure, UploadKind};
 use crate::partition::events;
 use crate::partition::reading::Reader;
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
-use crate::storage::partition::scan;
 use crate::wire::keys::row::RowKey;
-use crate::wire::log_requests::{LogPage, LogRequest};
-use crate::wire::values;
+use crate::wire::log_requests::LogRequest;
 
 /// Number of concurrent writes of records, which lets them share commits.
 const WRITES_IN_FLIGHT: usize = 512;
@@ -48,8 +41,6 @@ const READ_AHEAD_CHUNKS: usize = 3;
 /// The column family of the image in which the rows that need no write are marked.
 const UNCHANGED_ROWS_FAMILY: Family = Family::Staging;
 
-type Pages<'a> = BoxStream<'a, Result<Vec<Event>, BackupError>>;
-
 /// Live rows, grouped by their relation to the image.
 #[derive(Default)]
 struct Comparison {
@@ -57,6 +48,8 @@ struct Comparison {
     different: Vec<Event>,
     /// The rows that the image does not have.
     extra: Vec<Event>,
+    /// The rows in damaged partitions, which are left unchanged.
+    uncertain: Vec<Event>,
 }
 
 /// Restores one namespace.
@@ -83,7 +76,7 @@ impl Reconciler<'_> {
             let Comparison {
                 equal,
                 mut different,
-                mut extra,
+                mut extra, ..
             } = self.compare(page).await?;
             let checks: Vec<_> = equal
                 .into_iter()
@@ -209,8 +202,9 @@ impl Reconciler<'_> {
     async fn delete_extra(&self, live: Vec<Event>) -> Result<(), BackupError> {
         let request = self.restore.request;
         let Comparison {
-            different, mut extra, ..
+            different, mut extra, uncertain, ..
         } = self.compare(live).await?;
+self.mark_unchanged(uncertain).await?;
         if self.keeps_live_rows() {
             // Clients have written these rows since the check.
             return self.mark_unchanged(different).await;
@@ -287,9 +281,7 @@ impl Reconciler<'_> {
                             partition,
                             now,
                         };
-                        let mut page = events::serve(&reader, &request)?;
-                        page.events.retain(|event| !image.is_unknown(&event.row.record));
-                        Ok(page)
+                        Ok(events::serve(&reader, &request)?)
                     })
                     .await
             }
@@ -324,7 +316,8 @@ impl Reconciler<'_> {
             let mut comparison = Comparison::default();
             for mut event in live {
                 event.row.record.namespace = source.clone();
-                if image.is_unknown(&event.row.record) {
+                if image.is_uncertain(&event.row.record) {
+comparison.uncertain.push(event);
                     continue;
                 }
                 let reader = reader_of(image, &event.row.record, now);
@@ -587,7 +580,7 @@ impl Reconciler<'_> {
             RecordId::new(self.source.namespace.clone(), RecordType::Object, key.clone()),
             self.now(),
         );
-        if self.restore.image.is_unknown(&record) {
+        if self.restore.image.is_uncertain(&record) {
             return Ok(());
         }
         let (request, counted) = (self.restore.request, record.clone());
@@ -654,103 +647,3 @@ impl Reconciler<'_> {
     }
 }
 
-/// Reads the visible rows of a live namespace.
-pub(super) fn live_pages<'a>(
-    backups: &'a Backups,
-    namespace: &Namespace,
-    prefix: &str,
-    record_type: Option<RecordType>,
-) -> Pages<'a> {
-    let selector = Selector {
-        namespace: backups.namespaces.stored_name(namespace),
-        prefix: prefix.to_owned(),
-        record_type,
-    };
-    pages(backups.log.identity.partitions, move |partition, from| {
-        let request = LogRequest::Scan(selector.clone(), from);
-        async move { Ok(backups.log.request(partition, request).await?) }
-    })
-}
-
-/// Names a record or an object version in a report.
-pub(super) fn row_name(namespace: &Namespace, row: &RowId) -> String {
-    let name = format!("{} {namespace}/{}", row.record.record_type.name(), row.record.key);
-    match row.sub_key.as_ref().filter(|_| is_versioned(row)) {
-        Some(id) => format!("{name} (version {})", id.as_str()),
-        None => name,
-    }
-}
-
-fn is_delete_marker(event: &Event) -> bool {
-    matches!(&event.value, Some(Value::Object(object)) if object.version.is_delete_marker)
-}
-
-/// Calls `read` with each partition and scan position in turn.
-fn pages<'a, F>(count: PartitionCount, read: impl Fn(PartitionId, Bytes) -> F + Send + 'a) -> Pages<'a>
-where
-    F: Future<Output = Result<LogPage, BackupError>> + Send + 'a,
-{
-    let pages = stream::try_unfold((0, Bytes::new()), move |(partition, from)| {
-        let reading = (partition < count.get()).then(|| read(PartitionId(partition), from));
-        async move {
-            let Some(reading) = reading else { return Ok(None) };
-            let page = reading.await?;
-            Ok(Some((
-                page.events,
-                page.next_key
-                    .map_or((partition + 1, Bytes::new()), |key| (partition, key)),
-            )))
-        }
-    });
-    pages.boxed()
-}
-
-fn reader_of<'a>(image: &'a Image, record: &RecordId, now: WallTime) -> Reader<'a> {
-    Reader {
-        store: &image.store,
-        partition: partition_of(&record.namespace, &record.key, image.partitions),
-        now,
-    }
-}
-
-/// Finds the current version of an object in an image, which has no listing index.
-fn current_version(reader: &Reader<'_>, record: &RecordId) -> Result<Option<ObjectView>, BackupError> {
-    let mut newest = None;
-    scan(
-        reader.store,
-        Family::Rows,
-        &RowKey::parts_range(reader.partition, record, None),
-        |key, row| {
-            let row = values::decode_row(RecordType::Object, row)?;
-            let summary = RowKey::decode(key)?
-                .row
-                .sub_key
-                .and_then(|id| ObjectSummary::from_row(&id, &row));
-            newest = ObjectSummary::newest(newest.take().into_iter().chain(summary));
-            Ok(ControlFlow::Continue(()))
-        },
-    )?;
-    match newest
-        .map(|newest| events::value_of(reader, &record.clone().sub_row(newest.id)))
-        .transpose()?
-    {
-        Some(Some(Value::Object(object))) => Ok(Some(object)),
-        _ => Ok(None),
-    }
-}
-
-fn is_versioned(row: &RowId) -> bool {
-    row.record.record_type == RecordType::Object
-        && row.sub_key.as_ref().is_some_and(|id| id.as_str() != NULL_VERSION)
-}
-
-fn has_chunks(event: &Event) -> bool {
-    matches!(&event.value, Some(Value::Object(object)) if !matches!(object.version.bytes, ObjectBytes::Inline(_)))
-}
-
-fn size_of_data(event: &Event) -> u64 {
-    match &event.value {
-        Some(Value::Object(object)) if has_chunks(event) => object.version.size,
-        _ => (event.size_bytes() - size_of::<Event>()) as u64,
-    }
-}

@@ -343,8 +343,7 @@ impl<'a> Restore<'a> {
         &Cut { at, archived, .. }: &Cut,
         progress: &'a Progress,
     ) -> Result<Self, BackupError> {
-        // The image stops growing before the node has to reject writes.
-        let scratch = (backups.scratch.as_path(), 2 * backups.disk_reserve_bytes);
+        let scratch = backups.scratch_space();
         let mut erased = Vec::new();
         // A tenant may have been erased while the placement did not exist.
         for database in [Some(&backups.log.database), backups.global_database.as_ref()]
@@ -357,20 +356,13 @@ impl<'a> Restore<'a> {
                     .await??,
             );
         }
-        match Image::build(source, END, Contents::Nothing, scratch, progress).await {
-            Ok(latest) => erased.extend(
-                latest
-                    .run(move |image| erasures_after(&image.store, archived))
-                    .await?,
-            ),
-            // Corruption after the restore point must not prevent the restore.
-            Err(error) if error.is_corruption() => {
-                progress.warn(&format!(
-                    "later erasures could not be read, so repeat them: {error}"
-                ));
-            }
-            Err(error) => return Err(error),
+        let latest = Image::build(source, END, Contents::Nothing, scratch, progress).await?;
+        // Damage after the restore point does not make the restore incomplete.
+        if let Err(error) = latest.check_intact() {
+            progress.warn(&format!("later erasures could not be read, so repeat them: {error}"));
         }
+        erased.extend(latest.run(move |image| erasures_after(&image.store, archived)).await?);
+        drop(latest);
         let contents = match &request.scope {
             RestoreScope::Cluster { .. } => Contents::Everything,
             RestoreScope::LostObjects { .. } => Contents::Nothing,
@@ -379,9 +371,8 @@ impl<'a> Restore<'a> {
             }
         };
         let image = Image::build(source, at, contents, scratch, progress).await?;
-        let settings = image
-            .run(|image| Ok(NamespaceCatalog::load(&image.store)?))
-            .await?;
+        image.report_damage(progress);
+        let settings = image.run(Image::settings).await?;
         let resolved = at.min(source.1.header.timeline.newest().unwrap_or_default());
         let erased = image
             .run(move |image| not_reflected(&image.store, erased, resolved))

@@ -1,6 +1,7 @@
 //! Restores repair lost data, report what they cannot restore, and keep newer data.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::json;
@@ -10,10 +11,11 @@ use crate::backup::backup_test::{
     READER, WRITER, assert_fails, finish, has_object, large_files, put, run, table,
 };
 use crate::backup::batch;
-use crate::backup::manifest::Manifest;
+use crate::backup::manifest::{Manifest, ROOT, Root};
 use crate::backup::target::Target;
-use crate::model::backup::BatchKind;
+use crate::model::backup::{Batch, BatchKind};
 use crate::model::feature_level::FeatureLevel;
+use crate::model::hlc::WallTime;
 use crate::model::object::ObjectBytes;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::request::Precondition;
@@ -268,4 +270,145 @@ async fn damaged_snapshot_affects_only_its_partition() {
         assert_eq!(rows[&format!("register/{key}/")], expected);
     }
     clone.stop().await;
+}
+
+async fn open(target: &TempDir) -> Target {
+    let builder = region(1, target, READER);
+    Target::open(&builder.config().backups[0].target).await.unwrap()
+}
+
+async fn batches(target: &TempDir) -> Vec<Batch> {
+    Manifest::load(&open(target).await).await.unwrap().batches
+}
+
+fn index_of(target: &TempDir, batch: &Batch) -> PathBuf {
+    target.path().join(batch::directory(batch.id)).join(batch::INDEX)
+}
+
+fn flip_bit(file: &Path) {
+    let mut bytes = fs::read(file).unwrap();
+    bytes[30] ^= 1;
+    fs::write(file, bytes).unwrap();
+}
+
+/// Archives eight keys in each of three rounds, and returns the log batches of the second round.
+async fn archive_three_rounds(target: &TempDir) -> Vec<Batch> {
+    let source = region(1, target, WRITER).start().await;
+    run(&source[0], "create").await;
+    let mut counts = Vec::new();
+    for round in ["before", "lost", "after"] {
+        for number in 0..8 {
+            source[0].write(&format!("PUT /v1/data/shop/registers/{round}{number}"), "v").await;
+        }
+        run(&source[0], "create").await;
+        counts.push(batches(target).await.len());
+    }
+    source.stop().await;
+    batches(target).await[counts[0]..counts[1]].to_vec()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_log_index_loses_only_the_changes_in_its_batch() {
+    let target = tempdir().unwrap();
+    for batch in archive_three_rounds(&target).await {
+        flip_bit(&index_of(&target, &batch));
+    }
+    let clone = region(1, &target, READER).start().await;
+    for (options, namespace) in [("all=true&force=true", "shop"), ("namespace=shop&into=copy", "copy")] {
+        assert_fails(&clone[0], &format!("restore?{options}"), "some changes since").await;
+        assert_eq!(clone[0].rows(namespace).await.len(), 16);
+    }
+    clone.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn verification_finds_a_gap_between_intact_log_batches() {
+    let target = tempdir().unwrap();
+    let lost = archive_three_rounds(&target).await;
+    let opened = open(&target).await;
+    let mut root: Root = opened.get_value(ROOT).await.unwrap();
+    root.2.retain(|batch| !lost.contains(batch));
+    opened.put(ROOT, opened.encode(ROOT, &root)).await.unwrap();
+    let clone = region(1, &target, READER).start().await;
+    assert_fails(&clone[0], "verify", "cannot be replayed").await;
+    clone.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_is_restored_without_the_system_partition() {
+    let target = tempdir().unwrap();
+    let source = region(1, &target, WRITER).start_with_bucket().await;
+    let node = &source[0];
+    let is_elsewhere = |key: &String| ["shop", "photos"].into_iter().all(|name| node.partition_of(name, key) != SYSTEM_PARTITION);
+    let key = (0..100).map(|number| format!("k{number}")).find(is_elsewhere).unwrap();
+    let write = format!("PUT /v1/data/shop/registers/{key}");
+    node.write(&write, "dropped").await;
+    node.write("DELETE /v1/data/shop", "").await;
+    node.write(&write, "current").await;
+    put(node, &key, "a").await;
+    run(node, "create?snapshot=true").await;
+    source.stop().await;
+    for batch in batches(&target).await {
+        if let BatchKind::Log { .. } | BatchKind::Snapshot { partition: SYSTEM_PARTITION, .. } = batch.kind {
+            flip_bit(&index_of(&target, &batch));
+        }
+    }
+    let clone = region(1, &target, READER).start().await;
+    assert_fails(&clone[0], "restore?all=true&force=true", "settings, access keys").await;
+    assert_eq!(clone[0].rows("shop").await[&format!("register/{key}/")], "current");
+    clone.create_bucket().await;
+    assert!(has_object(&clone[0], &key, "a").await);
+    clone.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_cluster_stays_closed_and_rejects_an_outdated_backup() {
+    let parent = tempdir().unwrap();
+    let targets = [(); 2].map(|()| TempDir::new_in(parent.path()).unwrap());
+    for target in &targets {
+        let source = region(1, target, WRITER).start().await;
+        source[0].write("PUT /v1/data/shop/registers/k", "v").await;
+        run(&source[0], "create").await;
+        source.stop().await;
+    }
+    let [old, new] = targets;
+    let clone = region(1, &old, &format!("{READER}\nrestore_required = true")).start().await;
+    let node = &clone[0];
+    assert_fails(node, "restore?all=true", &format!("{} is newer", new.path().display())).await;
+    for verb in ["GET", "PUT"] {
+        let response = node.request(&format!("{verb} /v1/data/shop/registers/k"), &[], "").await;
+        response.problem_containing(503, "unavailable", "has not been restored");
+    }
+    drop(new);
+    run(node, "restore?all=true&dry_run=true").await;
+
+    let opened = open(&old).await;
+    let mut state = Manifest::load(&opened).await.unwrap().state;
+    state.last_round.as_mut().unwrap().time = WallTime::from_millis(1);
+    opened.put("manifest.state", opened.encode("manifest.state", &state)).await.unwrap();
+    assert_fails(node, "restore?all=true", "more than a day ago").await;
+    run(node, "restore?all=true&at=end").await;
+    assert_eq!(node.rows("shop").await["register/k/"], "v");
+    clone.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prune_does_not_rely_on_an_unread_snapshot() {
+    let target = tempdir().unwrap();
+    let cluster = region(1, &target, &format!("{WRITER}\nretention_ms = 500")).start().await;
+    let node = &cluster[0];
+    run(node, "create").await;
+    node.write("PUT /v1/data/shop/registers/k", "v").await;
+    run(node, "create?snapshot=true").await;
+    let holder = node.partition_of("shop", "k");
+    let mut snapshots = batches(&target).await;
+    snapshots.retain(|batch| matches!(batch.kind, BatchKind::Snapshot { partition, .. } if partition == holder));
+    flip_bit(&index_of(&target, snapshots.last().unwrap()).with_file_name(batch::pack_name(0)));
+    until(async || {
+        run(node, "prune").await;
+        !batches(&target).await.contains(&snapshots[0])
+    })
+    .await;
+    assert_eq!(run(node, "restore?namespace=shop&into=copy").await["written"], 1);
+    cluster.stop().await;
 }

@@ -1,6 +1,6 @@
 //! Accepts backup jobs, and runs the workers that archive on a schedule and execute jobs.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -225,6 +225,12 @@ impl Backups {
         Box::pin(self.submit(name, JobKind::Create { snapshot: false })).await
     }
 
+    /// Returns the directory for restore images, and the number of bytes to leave free. An image
+    /// stops growing before the node has to reject writes.
+    pub(super) fn scratch_space(&self) -> (&Path, u64) {
+        (self.scratch.as_path(), 2 * self.disk_reserve_bytes)
+    }
+
     /// Verifies a backup. If it is damaged and this cluster writes it, starts a job that repairs it.
     async fn verify(
         &self,
@@ -232,7 +238,7 @@ impl Backups {
         target: &Target,
         progress: &Progress,
     ) -> Result<String, BackupError> {
-        let result = verify(target, &self.scratch, progress).await;
+        let result = verify(target, self.scratch_space(), progress).await;
         if let Err(BackupError::Damaged(problems)) = &result
             && let Ok(job) = Box::pin(self.submit(name, JobKind::Create { snapshot: true })).await
         {

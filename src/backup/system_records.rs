@@ -49,6 +49,7 @@ pub(crate) async fn find_unusable_key(
         &progress,
     )
     .await?;
+    image.check_intact()?;
     let search = image.run(move |image| {
         let store = &image.store;
         let auth_key = auth_key.as_ref();

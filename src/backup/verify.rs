@@ -1,4 +1,4 @@
-//! Reads a whole backup, and checks it against the Merkle roots in its manifest.
+//! Reads a whole backup, checks it against the Merkle roots in its manifest, and replays its log.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -6,22 +6,24 @@ use std::path::Path;
 use crate::backup::batch::{self, BatchReader, Blob, INDEX, LocalBatchCopy, merkle_root, pack_name};
 use crate::backup::chunks::hash_of;
 use crate::backup::error::BackupError;
+use crate::backup::image::Image;
 use crate::backup::jobs::Progress;
 use crate::backup::manifest::Manifest;
 use crate::backup::target::Target;
-use crate::model::backup::{Batch, BatchKind};
+use crate::model::backup::{Batch, BatchKind, bases_at};
 use crate::model::errors::RegionError;
 
 /// Maximum number of problems in the error message.
 const PROBLEMS_SHOWN_MAX: usize = 20;
 
-/// Verifies a backup and returns a summary. Remote batches are downloaded to `scratch` one at a time.
+/// Verifies a backup and returns a summary. `scratch` is a directory for the replayed rows and for
+/// downloads, with the number of bytes to leave free.
 ///
 /// # Errors
 /// Names the files that are missing or corrupt.
 pub(crate) async fn verify(
     target: &Target,
-    scratch: &Path,
+    scratch: (&Path, u64),
     progress: &Progress,
 ) -> Result<String, BackupError> {
     let manifest = Manifest::load(target).await?;
@@ -29,7 +31,7 @@ pub(crate) async fn verify(
     let (mut corrupt, mut stored, mut referenced) = (Vec::new(), HashSet::new(), HashSet::new());
     for batch in &manifest.batches {
         let reader = BatchReader::new(target, batch.id);
-        match verify_batch(&reader, batch, scratch, progress).await {
+        match verify_batch(&reader, batch, scratch.0, progress).await {
             Ok(index) if batch.kind == BatchKind::Chunks => stored.extend(index.iter().filter_map(hash_of)),
             Ok(_) => referenced.extend(reader.references().await?),
             Err(error) if error.is_corruption() => corrupt.push((batch, error.to_string())),
@@ -46,6 +48,9 @@ pub(crate) async fn verify(
     corrupt.retain(|(batch, _)| batch.kind == BatchKind::Chunks || !current.is_bypassed(batch.id));
     let bypassed = count - corrupt.len();
     let mut problems: Vec<String> = corrupt.into_iter().map(|(_, problem)| problem).collect();
+    if problems.is_empty() {
+        problems = Box::pin(replay(target, &current, scratch, progress)).await?;
+    }
     let missing = referenced.difference(&stored).count();
     if missing > 0 && problems.is_empty() {
         problems.push(format!(
@@ -69,6 +74,30 @@ pub(crate) async fn verify(
             problems[..count.min(PROBLEMS_SHOWN_MAX)].join("\n")
         ))),
     }
+}
+
+/// Replays each range of restore points from its oldest snapshots, and the newest restore point as a
+/// restore would. Returns the problems.
+async fn replay(
+    target: &Target,
+    manifest: &Manifest,
+    scratch: (&Path, u64),
+    progress: &Progress,
+) -> Result<Vec<String>, BackupError> {
+    let mut ranges = manifest.intact_ranges();
+    if let Some(&(from, newest)) = ranges.last()
+        && bases_at(&manifest.batches, from) != bases_at(&manifest.batches, newest)
+    {
+        ranges.push((newest, newest));
+    }
+    let mut problems = Vec::new();
+    for range in ranges {
+        match Image::check_range((target, manifest), range, scratch, progress).await {
+            Err(BackupError::Rejected(problem) | BackupError::Damaged(problem)) => problems.push(problem),
+            checked => checked?,
+        }
+    }
+    Ok(problems)
 }
 
 /// Opens every blob of a batch, checks the batch's root, and returns its index.

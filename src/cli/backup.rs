@@ -51,7 +51,7 @@ pub(crate) enum BackupCommand {
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
     },
-    /// Read and check every file of a backup
+    /// Check every file of a backup, and replay its log
     Verify {
         #[command(flatten)]
         job: JobArgs,
@@ -356,7 +356,7 @@ async fn verify_offline(args: &JobArgs, config: &Path, context: &mut Context) ->
     let mut verifying = Box::pin(async {
         backup::verify(
             &Target::open(&config.target).await?,
-            &std::env::temp_dir(),
+            (std::env::temp_dir().as_path(), 0),
             &progress,
         )
         .await

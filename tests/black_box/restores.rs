@@ -231,3 +231,26 @@ async fn placement_that_loses_its_only_copy_waits_for_a_restore() {
         read().await.expect(status);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_placement_without_a_backup_is_neither_empty_nor_healthy() {
+    let cluster = start(1, &[]).await;
+    let us = cluster.us();
+    for line in [
+        "placement create local us-east --partitions 2",
+        "namespace put patients --placement local",
+        "put patients ann healthy",
+    ] {
+        run(&cluster, us, line).expect(0);
+    }
+    // The cluster records within half a second that the placement is in use.
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    us.stop().await;
+    remove(&us.data().join("placements"));
+    us.start().await;
+    let read = async || us.call("GET", "/v1/data/patients/registers/ann", "").await;
+    read().await.expect(503);
+    wait_for_status(&cluster, "status", 1).await;
+    run(&cluster, us, "placement open local --force").expect(0);
+    read().await.expect(404);
+}

@@ -35,7 +35,7 @@ const LINE_PARTS_BYTES: usize = 256 * 1024;
 
 Prints one JSON object per line for registers, counters, bounded counters, sets, maps and flags. Each sibling of a register has its own line, and a large set or map has several lines. To copy objects, use `atoll object get --recursive`.
 
-The export is not a snapshot: it may or may not include a write that happens while it runs.")]
+The export is not a snapshot: it may or may not include a write that happens while it runs. Exits with 1 if no record matches.")]
 pub(crate) struct ExportArgs {
     /// The namespace
     namespace: Namespace,
@@ -108,6 +108,13 @@ pub(crate) async fn run(args: ExportArgs, context: &mut Context) -> Result<Outco
             }
             pages.advance(page.keys.len(), page.next)?;
         }
+    }
+    if exported == 0 {
+        note(&format!(
+            "atoll: found no records to export in {}: check the namespace, --prefix and --type",
+            args.namespace
+        ));
+        return Ok(Outcome::Negative);
     }
     note(&format!(
         "exported {} from {}",

@@ -254,3 +254,24 @@ async fn lost_placement_without_a_backup_is_neither_empty_nor_healthy() {
     run(&cluster, us, "placement open local --force").expect(0);
     read().await.expect(404);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copying_nothing_or_only_a_part_is_not_a_success() {
+    let cluster = start(1, &[]).await;
+    fs::write(cluster.dir().join("empty.jsonl"), "").unwrap();
+    for (line, code) in [
+        ("bucket create data", 0),
+        ("object put object data/dir/k", 0),
+        ("object get --recursive data/dir copy", 0),
+        ("object get --recursive data/typo copy", 1),
+        ("object cp --recursive data/typo data/copy", 1),
+        ("object rm --recursive data/typo", 0),
+        ("object put object data/dir/not//a-path", 0),
+        ("object get --recursive data/dir copy", 1),
+        ("export typo", 1),
+        ("load empty.jsonl --namespace shop", 1),
+    ] {
+        let output = run(&cluster, cluster.us(), line);
+        assert_eq!(output.code, Some(code), "{line}: {}", output.stderr);
+    }
+}

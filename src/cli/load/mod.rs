@@ -22,7 +22,7 @@ use tokio::io::{AsyncBufRead, BufReader};
 use crate::cli::args::hint_if_terminal;
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::limits;
 use crate::model::ids::Namespace;
 use nodes::Nodes;
@@ -98,6 +98,10 @@ pub(crate) async fn run(mut args: LoadArgs, context: &mut Context) -> Result<Out
     let summary = engine::load(input, nodes, &shared).await;
     interrupts.abort();
     context.show(&summary, &summary.lines().join("\n"))?;
+    if summary.is_complete() && summary.counts.loaded == 0 && shared.stats.lock().input_bytes == 0 {
+        note("atoll: the input is empty: check the file or the command that wrote it");
+        return Ok(Outcome::Negative);
+    }
     Ok(Outcome::from(summary.is_complete()))
 }
 

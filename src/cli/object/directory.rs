@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::cli::client::s3::ObjectName;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, note};
 
 /// A local file and its destination object.
 pub(super) struct LocalFile {
@@ -44,7 +44,9 @@ pub(super) fn files_in(dir: &Path, base: &ObjectName) -> Result<Vec<LocalFile>, 
                         key,
                     },
                 });
-            }
+            } else {
+note(&format!("skipping {}: it is not a regular file", path.display()));
+}
         }
     }
     Ok(files)

@@ -5,6 +5,7 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -93,6 +94,7 @@ async fn get_all(
             .add_expected(page.contents.iter().map(|object| object.size).sum());
         stream::iter(page.contents.into_iter().map(Ok::<_, CliError>))
     });
+    let has_skipped = &AtomicBool::new(false);
     let downloads = listed.try_flatten().map(move |object| async move {
         let object = object?;
         let from = &ObjectName {
@@ -102,6 +104,7 @@ async fn get_all(
         let Some(path) = path_for_key(dir, &prefix.key, &from.key) else {
             // Other tools create empty objects as directory markers. Skip these silently.
             if object.size > 0 || !from.key.ends_with('/') {
+                has_skipped.store(true, Ordering::Relaxed);
                 let escaped_key = text::escape(&from.key);
                 note(&format!(
                     "skipping {escaped_key}: the key does not map to a safe file path"
@@ -119,7 +122,9 @@ async fn get_all(
         }
     });
     let downloads = downloads.buffer_unordered(transfer.requests.into());
-    transfer.run(downloads, context).await
+    let outcome = transfer.run(downloads, context).await?;
+    if has_skipped.load(Ordering::Relaxed) { return Ok(Outcome::Negative); }
+    Ok(outcome)
 }
 
 impl Transfer<'_> {

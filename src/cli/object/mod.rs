@@ -200,7 +200,8 @@ pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Outco
             }
             let prefix = into_prefix(object);
             let deleting = for_each_object(&prefix, s3, context, async |object| s3.delete(object).await);
-            Box::pin(deleting).await
+            // Deleting is idempotent, so an empty prefix is a success.
+            Box::pin(deleting).await.map(|_| Outcome::Success)
         }
         S3Command::Cp { from, to, recursive } => {
             if !recursive {

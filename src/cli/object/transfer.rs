@@ -9,10 +9,11 @@ use futures_util::{Stream, StreamExt as _};
 use serde::Serialize;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::cli::backup::ignore_closed_output;
 use crate::cli::client::ClientError;
 use crate::cli::client::s3::{ObjectName, S3Client};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::object::progress::Progress;
 use crate::cli::{backoff, limits, text};
 
@@ -130,7 +131,8 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Runs the transfers to completion while showing progress, then prints a summary.
+    /// Runs the transfers to completion while showing progress, then prints a summary. The outcome
+    /// is negative if there were no transfers.
     pub(super) async fn run(
         &self,
         transfers: impl Stream<Item = Result<TransferredObject, CliError>>,
@@ -147,6 +149,10 @@ impl<'a> Transfer<'a> {
         if !context.connection.json {
             context.output.line(&totals.text(started.elapsed()))?;
         }
+        if totals.objects + totals.unchanged == 0 {
+            note("atoll: found no objects or files under that name");
+            return Ok(Outcome::Negative);
+        }
         Ok(Outcome::Success)
     }
 }
@@ -159,7 +165,7 @@ async fn collect_totals(
     while let Some(transferred) = transfers.next().await {
         let transferred = transferred?;
         if context.connection.json {
-            context.output.json(&transferred)?;
+            ignore_closed_output(context.output.json(&transferred))?;
         }
         if transferred.is_unchanged {
             totals.unchanged += 1;

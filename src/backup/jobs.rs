@@ -251,7 +251,7 @@ impl Jobs {
     async fn store(&self, job: &Job) -> Result<(), RegionError> {
         let (pending, expires_at) = (
             format!("{PENDING}{}", job.id),
-            Some(self.log.clock.now().plus(RESULT_RETENTION)),
+            Some(self.log.clock.latest_time().plus(RESULT_RETENTION)),
         );
         // A report that races with a cancellation in another region must not outlive the result.
         let writes = match job.state {
@@ -269,7 +269,7 @@ impl Jobs {
 
     /// Stores the list of missing data, which can exceed the size of one record.
     async fn store_missing(&self, id: JobId, missing: &[String]) -> Result<(), RegionError> {
-        let expires_at = Some(self.log.clock.now().plus(RESULT_RETENTION));
+        let expires_at = Some(self.log.clock.latest_time().plus(RESULT_RETENTION));
         for (page, entries) in missing.chunks(MISSING_PAGE_ENTRIES).enumerate() {
             let write = iam_values::put(&format!("{MISSING}{id}:{page}"), &entries);
             self.iam.write_all(vec![write.expiring_at(expires_at)]).await?;

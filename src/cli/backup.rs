@@ -210,7 +210,7 @@ pub(super) async fn start(
     context: &mut Context,
 ) -> Result<Outcome, CliError> {
     let client = context.connection.client()?;
-    let list = configured(&client).await?;
+    let list = configured(&client).await?.backups;
     let names: Vec<&str> = list.iter().map(|backup| backup.name.as_str()).collect();
     let job = submit(&client, names[select(args, &names)?], action, query).await?;
     if args.no_wait {
@@ -225,12 +225,9 @@ pub(super) async fn start(
 }
 
 /// Lists the configured backups without reading their targets.
-pub(super) async fn configured(client: &Client) -> Result<Vec<Backup>, CliError> {
+pub(super) async fn configured(client: &Client) -> Result<Backups, CliError> {
     let request = Request::get(RequestPath::new(BACKUPS).query("names_only", "true"));
-    Ok(client
-        .send_json::<Backups>(request, "list the backups")
-        .await?
-        .backups)
+    Ok(client.send_json::<Backups>(request, "list the backups").await?)
 }
 
 pub(super) async fn submit(

@@ -1,7 +1,7 @@
 //! `atoll backup restore`, which runs one job for the global data and one for each placement.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use hyper::Method;
@@ -21,6 +21,8 @@ use crate::model::placement::{GLOBAL, PlacementName};
 
 /// Time for which the command waits for a cluster or placement that has just been started.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum difference between this machine's clock and the cluster's, if `--at` is a duration.
+const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Arguments of `backup restore`.
 #[derive(Debug, Args)]
@@ -37,8 +39,8 @@ pub(crate) struct RestoreArgs {
     job: JobArgs,
     /// A UTC time, a duration ago such as `10m`, or `end` for all archived changes [default: the
     /// newest restore point]
-    #[arg(long, value_name = "TIME", value_parser = args::absolute_time)]
-    at: Option<String>,
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    at: Option<RestoreTime>,
     /// Restore all data, settings, access keys and placements into an empty cluster
     #[arg(long, conflicts_with_all = ["namespace", "prefix", "into", "keep_extra"])]
     all: bool,
@@ -77,6 +79,38 @@ pub(crate) struct RestoreArgs {
     yes: bool,
 }
 
+/// The value of `--at`.
+#[derive(Debug, Clone)]
+struct RestoreTime {
+    text: String,
+    /// Whether the time was computed from a duration and this machine's clock.
+    is_relative: bool,
+}
+
+fn parse_time(argument: &str) -> Result<RestoreTime, String> {
+    let text = args::absolute_time(argument)?;
+    let is_relative = text != argument;
+    Ok(RestoreTime { text, is_relative })
+}
+
+/// Fails if this machine's clock differs from the cluster's. Version 1.0.0 does not report its time.
+async fn check_clock(connection: &ConnectionArgs) -> Result<(), CliError> {
+    let client = connection.client()?;
+    let list = until_started(async || backup::configured(&client).await).await?;
+    let text = list.time.unwrap_or_default();
+    let Ok(time) = humantime::parse_rfc3339(&text) else {
+        return Ok(());
+    };
+    let difference = SystemTime::now().duration_since(time).unwrap_or_else(|ahead| ahead.duration());
+    if difference <= CLOCK_DIFFERENCE_MAX {
+        return Ok(());
+    }
+    Err(CliError::Input(format!(
+        "this machine's clock differs from the cluster's, which shows {text}, so nothing was changed: \
+         pass a UTC time to --at instead of a duration"
+    )))
+}
+
 fn parse_place(text: &str) -> Result<(PlacementName, String), String> {
     let (name, regions) = text.split_once('=').ok_or("use PLACEMENT=REGION,...")?;
     let name = name.parse::<PlacementName>().map_err(|error| error.to_string())?;
@@ -86,7 +120,7 @@ fn parse_place(text: &str) -> Result<(PlacementName, String), String> {
 impl RestoreArgs {
     fn query(&self) -> Vec<(&'static str, Option<&str>)> {
         vec![
-            ("at", self.at.as_deref()),
+            ("at", self.at.as_ref().map(|at| at.text.as_str())),
             ("namespace", self.namespace.as_ref().map(Namespace::as_str)),
             ("prefix", self.prefix.as_deref()),
             ("into", self.into.as_ref().map(Namespace::as_str)),
@@ -103,6 +137,9 @@ impl RestoreArgs {
 
 /// Runs `backup restore`.
 pub(super) async fn run(args: &RestoreArgs, context: &mut Context) -> Result<Outcome, CliError> {
+    if args.at.as_ref().is_some_and(|at| at.is_relative) {
+ Box::pin(check_clock(&context.connection)).await?;
+}
     if let Some(destination) = args.into.as_ref().or(args.namespace.as_ref()) {
         if !args.yes && !args.dry_run && !args.lost {
             let prefix = args.prefix.as_deref().unwrap_or_default();
@@ -118,7 +155,7 @@ pub(super) async fn run(args: &RestoreArgs, context: &mut Context) -> Result<Out
         return backup::start(&args.job, "restore", &args.query(), context).await;
     }
     let global = Engine::connect(&context.connection).await?;
-    let backups = backup::configured(&global.connection.client()?).await?;
+    let backups = backup::configured(&global.connection.client()?).await?.backups;
     for (name, regions) in &args.place {
         create_placement(*name, regions, global.connection.clone()).await?;
     }

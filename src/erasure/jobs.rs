@@ -266,9 +266,9 @@ impl Erasures {
         let is_complete = erasure.have_reached(&nodes, Stage::Compacted);
         let recorded = erasure.regions.get(&self.records.identity.region);
         RegionProgress {
-            confirmed_at: recorded.map_or_else(|| self.clock.now(), |recorded| recorded.confirmed_at),
+            confirmed_at: recorded.map_or_else(|| self.clock.latest_time(), |recorded| recorded.confirmed_at),
             nodes,
-            completed_at: is_complete.then(|| self.clock.now()),
+            completed_at: is_complete.then(|| self.clock.latest_time()),
         }
     }
 
@@ -314,7 +314,9 @@ impl Erasures {
         // Chunks are swept only after all regions have confirmed.
         let is_confirmed = |erasure: &Erasure| erasure.unconfirmed().next().is_none();
         self.chunks.sweeps.set_erasing(pending.iter().any(is_confirmed));
-        let (counts, now) = (&self.counters.erasures, self.clock.now());
+        let counts = &self.counters.erasures;
+// An overdue erasure truncates the log that backups and sinks still need.
+let now = self.clock.passed_time();
         let ages = pending
             .iter()
             .map(|erasure| now.millis_since(erasure.job.requested_at));

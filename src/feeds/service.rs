@@ -16,7 +16,6 @@ use crate::model::feed::Cursor;
 use crate::model::ids::{ConsumerName, Namespace};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementId;
-use crate::ports::clock::Clock as _;
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use crate::wire::consumer::{self, Consumer, ConsumerId};
 
@@ -84,7 +83,7 @@ impl Feeds {
 
     /// Makes all regions retain their logs for at least the retention period from now on.
     pub(super) async fn renew_lease(&self) -> Result<(), RegionError> {
-        let needed = self.log.clock.now().plus(self.retention);
+        let needed = self.log.clock.latest_time().plus(self.retention);
         if self.retention.is_zero() || self.consumers.feed_lease()? > needed {
             return Ok(());
         }
@@ -169,7 +168,7 @@ impl Feeds {
                  consumers has been reached: delete unused consumers"
             )));
         }
-        self.iam.store_consumer(id, cursor, self.log.clock.now()).await
+        self.iam.store_consumer(id, cursor, self.log.clock.latest_time()).await
     }
 
     /// Returns the current status of the consumers that match `filter`.

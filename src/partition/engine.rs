@@ -252,7 +252,9 @@ impl PartitionEngine {
         let level = self.services.peers.levels.active();
         let mut builder = EntryBuilder::new(self.state.clone(), &rows).at_level(level);
         populate(self, &mut builder)?;
-        self.finish(builder, now)
+        // The retention of losing versions starts at this time.
+        let latest = now.max(self.services.clock.latest_time());
+        self.finish(builder, latest)
     }
 
     pub(super) fn finish(
@@ -384,6 +386,7 @@ impl PartitionEngine {
             .services
             .hybrid_clock
             .reserve(latest, changes_max.max(1) as u64);
+        builder.retain_outcomes_from(latest);
         builder.add_writes(self.replica(), hlc, now, transactions)?;
         for (write, read) in waiters.writes.iter().zip(builder.read_bytes()) {
             // Charge only the bytes read beyond the request's own size. Admission control already

@@ -176,7 +176,7 @@ impl<'a> Pipeline<'a> {
             self.sinks
                 .store_dead_letter(
                     config.name,
-                    DeadLetter::for_gap(self.region, partition, self.sinks.log.clock.now()),
+                    DeadLetter::for_gap(self.region, partition, self.sinks.log.clock.latest_time()),
                 )
                 .await?;
         }
@@ -222,7 +222,7 @@ impl<'a> Pipeline<'a> {
         self.activity
             .record_error(&external(format!("failed to deliver an event: {reason}")));
         if let Some(message) = self.queue.on_failure(number, kind, clock.tick()) {
-            let letter = DeadLetter::new(message, self.region, reason, clock.now());
+            let letter = DeadLetter::new(message, self.region, reason, clock.latest_time());
             if self.sinks.store_dead_letter(self.config.name, letter).await? {
                 self.queue.remove(number);
             }
@@ -267,7 +267,7 @@ impl<'a> Pipeline<'a> {
             .store_consumer(
                 ConsumerId::Sink(self.config.name, self.region),
                 cursor,
-                self.sinks.log.clock.now(),
+                self.sinks.log.clock.latest_time(),
             )
             .await
     }

@@ -534,6 +534,10 @@ async fn fast_clock_neither_hides_later_writes_nor_expires_restore_points() {
     node.stop().await;
     node.start_with(&["--clock-offset-ms", "3600000"]).await;
     ok(&cluster, "put shop tick 1");
+    let url = node.url();
+    crate::harness::atoll(&["backup", "restore", "--all", "--at", "1s", "--endpoint", &url])
+        .expect(1)
+        .expect_stderr(&["clock differs"]);
     ok(&cluster, "backup create --snapshot");
     ok(&cluster, "backup prune");
     node.stop().await;

@@ -155,6 +155,7 @@ async fn placement_follows_departures_from_the_cluster() {
         json!([])
     );
     change(&cluster[0], "PUT", "a").await;
+    cluster[0].write(&format!("POST {EU}/open?force=true"), "").await;
     write_to_quorum(&cluster[0]).await;
     assert_stored_in(&cluster, &["a"]).await;
     cluster.stop().await;

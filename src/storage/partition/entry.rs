@@ -102,6 +102,8 @@ pub struct EntryBuilder<'a> {
     writes: WriteSet,
     results: Vec<Result<WriteResult, TransactionRejection>>,
     read_bytes: Vec<usize>,
+    /// The earliest time for new idempotency records.
+    outcomes_from: WallTime,
     /// Whether a commit was replayed from the log.
     has_replayed: bool,
     repairs: Repairs,
@@ -130,6 +132,7 @@ impl<'a> EntryBuilder<'a> {
             writes: WriteSet::new(),
             results: Vec::new(),
             read_bytes: Vec::new(),
+            outcomes_from: WallTime::default(),
             has_replayed: false,
             repairs: Repairs::default(),
             index_writes: WriteSet::new(),
@@ -229,6 +232,11 @@ impl<'a> EntryBuilder<'a> {
         self.over_allowance.insert(namespace, allowance);
     }
 
+    /// Keeps a slow clock from shortening the retention of new idempotency records.
+    pub fn retain_outcomes_from(&mut self, time: WallTime) {
+        self.outcomes_from = time;
+    }
+
     /// Combines transactions into one commit from `origin`, with timestamps starting at `hlc`.
     ///
     /// Stops early once the entry reaches its limit on bytes read from storage.
@@ -310,7 +318,7 @@ impl<'a> EntryBuilder<'a> {
         {
             let record = IdempotencyRecord {
                 fingerprint: *fingerprint,
-                at: now,
+                at: now.max(self.outcomes_from),
                 outcome: outcome.clone(),
             };
             self.outcomes.insert(scope.clone(), record)?;

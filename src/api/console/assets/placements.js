@@ -132,7 +132,7 @@ function placementCard({ name, transit, partitions, regions, namespaces, deletin
           State: (member) => badge(member.state),
           Actions: removal,
         },
-        empty("The last copy was evicted", "Add a region to restart the placement without data."),
+        empty("The last copy was evicted", "Add a region, then restore or open the placement."),
       ),
     ),
   );

@@ -160,6 +160,8 @@ pub(crate) struct Backups {
     pub(crate) backups: Vec<Backup>,
     /// Placements without a backup, and backups whose state this region does not read.
     pub(crate) warnings: Vec<String>,
+    /// The cluster's current time.
+    pub(crate) time: Option<String>,
 }
 
 /// The state of a backup at its target.
@@ -223,6 +225,7 @@ impl Backups {
             )
             .await,
             warnings: Vec::new(),
+ time: None,
         }
     }
 }
@@ -408,6 +411,7 @@ async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     list.warnings.extend(backups.uncovered_placements().map(|name| {
         format!("placement {name} is not backed up: add a [[backup]] table with placement = \"{name}\"")
     }));
+    list.time = Some(format_wall_time(api.clock.now()));
     Ok(responses::json(&list))
 }
 

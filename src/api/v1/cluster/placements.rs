@@ -223,7 +223,7 @@ async fn add_region(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         .await?;
     // A placement that has lost its last copy restarts under a new ID, and needs a restore.
     let id = api.placement_admin.get(name)?.id;
-    if id != previous && api.namespaces.restore.expects_data(previous) {
+    if id != previous && !api.namespaces.bindings.bound_to(name).is_empty() {
         api.iam
             .write_all(vec![RestoreState::expect_data(id, true)])
             .await?;

@@ -245,9 +245,10 @@ impl Image {
     pub(super) fn settings(&self) -> Result<NamespaceCatalog, BackupError> {
         let settings = NamespaceCatalog::load(&self.store)?;
         if self.damaged.lock().contains_key(&SYSTEM_PARTITION) {
-        for stored in &*self.namespaces.lock() {
-            settings.on_rows_changed(stored);
-        }}
+            for stored in &*self.namespaces.lock() {
+                settings.on_rows_changed(stored);
+            }
+        }
         Ok(settings)
     }
 
@@ -389,7 +390,8 @@ impl Image {
                 Err(error) => return Err(error),
                 // Records span blobs, so a snapshot cannot continue after a gap.
                 Ok(Some((_, plain))) if snapshot.is_none() || !replay.has_gap => {
-                    let applying = self.run(move |image| image.apply(&mut replay, kind, &plain).map(|()| replay));
+                    let applying =
+                        self.run(move |image| image.apply(&mut replay, kind, &plain).map(|()| replay));
                     replay = applying.await?;
                 }
                 Ok(_) => {}
@@ -422,7 +424,8 @@ impl Image {
     fn apply(&self, replay: &mut Replay, kind: BlobKind, blob: &[u8]) -> Result<(), BackupError> {
         let mut set = WriteSet::new();
         if kind == BlobKind::Records {
-            for (key, record) in replay.parser
+            for (key, record) in replay
+                .parser
                 .parse(blob)?
                 .iter()
                 .filter(|(key, _)| self.includes(&key.row.record))
@@ -430,10 +433,7 @@ impl Image {
                 self.put(&mut set, &key.row.record, &record.key, &record.value);
             }
         } else {
-            for (id, row) in self.replay(
-replay,
-                &codec::decode::<Vec<Bytes>>("archived commits", blob)?,
-            )? {
+            for (id, row) in self.replay(replay, &codec::decode::<Vec<Bytes>>("archived commits", blob)?)? {
                 let key = RowKey::encode(replay.parser.state.partition, &id);
                 match row {
                     Some(row) => self.put(&mut set, &id.record, &key, &values::encode_row(&row)),
@@ -461,7 +461,7 @@ replay,
         commits: &[Bytes],
     ) -> Result<BTreeMap<RowId, Option<Row>>, BackupError> {
         let partition = replay.parser.state.partition;
-let mut changed = BTreeMap::new();
+        let mut changed = BTreeMap::new();
         let invalid = |error: &dyn std::error::Error| {
             BackupError::Rejected(format!(
                 "the archived log of partition {partition} cannot be replayed ({error}): use another restore point"

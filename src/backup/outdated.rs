@@ -43,7 +43,10 @@ pub(super) async fn check_current(
         Vec::new()
     });
     for location in neighbors {
-        let is_configured = backups.configs.iter().any(|other| other.target.location == location);
+        let is_configured = backups
+            .configs
+            .iter()
+            .any(|other| other.target.location == location);
         if !is_configured && is_successor(&config.target, manifest, &location).await {
             return Err(outdated(&format!("but the backup at {location} is newer")));
         }

@@ -70,7 +70,11 @@ pub(super) async fn prune(
 
 /// Removes the expired snapshots and log batches from the manifest, unless a batch that replaces
 /// them turns out to be damaged.
-async fn remove_expired(archiver: &mut Archiver, cutoff: WallTime, progress: &Progress) -> Result<(), BackupError> {
+async fn remove_expired(
+    archiver: &mut Archiver,
+    cutoff: WallTime,
+    progress: &Progress,
+) -> Result<(), BackupError> {
     let manifest = &archiver.writer.manifest;
     let mut batches = manifest.batches.clone();
     let mut timeline = manifest.header.timeline.clone();
@@ -90,7 +94,10 @@ async fn remove_expired(archiver: &mut Archiver, cutoff: WallTime, progress: &Pr
     manifest.replace_batches(batches);
     manifest.header.timeline = timeline;
     manifest.header.needs_sweep = true;
-    manifest.state.checkpoints.retain(|checkpoint| checkpoint.latest >= cutoff);
+    manifest
+        .state
+        .checkpoints
+        .retain(|checkpoint| checkpoint.latest >= cutoff);
     Ok(())
 }
 
@@ -106,7 +113,9 @@ fn replacements(manifest: &Manifest, oldest: Hlc) -> Vec<BatchId> {
             BatchKind::Snapshot { partition, .. } => {
                 !partitions.insert(partition) && bases.get(&partition) == Some(&index)
             }
-            BatchKind::Chunks => !partitions.is_empty() && Some(batch.id.created_at) > manifest.state.verified_at,
+            BatchKind::Chunks => {
+                !partitions.is_empty() && Some(batch.id.created_at) > manifest.state.verified_at
+            }
             BatchKind::Log { .. } => false,
         };
         if is_replacement && !manifest.state.damaged.contains_key(&batch.id) {

@@ -12,7 +12,10 @@ use crate::backup::error::BackupError;
 use crate::backup::image::Image;
 use crate::backup::lost_objects::{Checked, ObjectRepair};
 use crate::backup::restore::{Restore, retry};
-use crate::backup::rows::{Pages, current_version, has_chunks, is_delete_marker, is_versioned, live_pages, pages, reader_of, row_name, size_of_data};
+use crate::backup::rows::{
+    Pages, current_version, has_chunks, is_delete_marker, is_versioned, live_pages, pages, reader_of,
+    row_name, size_of_data,
+};
 use crate::catalog::kms_keys;
 use crate::coordinator::kms_keys::KmsError;
 use crate::model::bucket::{ObjectQuery, Versioning};
@@ -76,7 +79,8 @@ impl Reconciler<'_> {
             let Comparison {
                 equal,
                 mut different,
-                mut extra, ..
+                mut extra,
+                ..
             } = self.compare(page).await?;
             let checks: Vec<_> = equal
                 .into_iter()
@@ -202,9 +206,12 @@ impl Reconciler<'_> {
     async fn delete_extra(&self, live: Vec<Event>) -> Result<(), BackupError> {
         let request = self.restore.request;
         let Comparison {
-            different, mut extra, uncertain, ..
+            different,
+            mut extra,
+            uncertain,
+            ..
         } = self.compare(live).await?;
-self.mark_unchanged(uncertain).await?;
+        self.mark_unchanged(uncertain).await?;
         if self.keeps_live_rows() {
             // Clients have written these rows since the check.
             return self.mark_unchanged(different).await;
@@ -317,7 +324,7 @@ self.mark_unchanged(uncertain).await?;
             for mut event in live {
                 event.row.record.namespace = source.clone();
                 if image.is_uncertain(&event.row.record) {
-comparison.uncertain.push(event);
+                    comparison.uncertain.push(event);
                     continue;
                 }
                 let reader = reader_of(image, &event.row.record, now);
@@ -646,4 +653,3 @@ comparison.uncertain.push(event);
         Ok(live.id == wanted.id || self.repair(key, live).await?.is_some())
     }
 }
-

@@ -75,7 +75,11 @@ pub(super) async fn verify_for(
 }
 
 /// Opens every blob of a batch, and records whether the batch is damaged.
-pub(super) async fn verify_batch(archiver: &mut Archiver, id: BatchId, progress: &Progress) -> Result<(), BackupError> {
+pub(super) async fn verify_batch(
+    archiver: &mut Archiver,
+    id: BatchId,
+    progress: &Progress,
+) -> Result<(), BackupError> {
     let reader = BatchReader::new(&archiver.writer.target, id);
     let reading = async {
         let mut blobs = reader.read(&reader.index().await?);

@@ -359,9 +359,15 @@ impl<'a> Restore<'a> {
         let latest = Image::build(source, END, Contents::Nothing, scratch, progress).await?;
         // Damage after the restore point does not make the restore incomplete.
         if let Err(error) = latest.check_intact() {
-            progress.warn(&format!("later erasures could not be read, so repeat them: {error}"));
+            progress.warn(&format!(
+                "later erasures could not be read, so repeat them: {error}"
+            ));
         }
-        erased.extend(latest.run(move |image| erasures_after(&image.store, archived)).await?);
+        erased.extend(
+            latest
+                .run(move |image| erasures_after(&image.store, archived))
+                .await?,
+        );
         drop(latest);
         let contents = match &request.scope {
             RestoreScope::Cluster { .. } => Contents::Everything,

@@ -298,7 +298,9 @@ async fn archive_three_rounds(target: &TempDir) -> Vec<Batch> {
     let mut counts = Vec::new();
     for round in ["before", "lost", "after"] {
         for number in 0..8 {
-            source[0].write(&format!("PUT /v1/data/shop/registers/{round}{number}"), "v").await;
+            source[0]
+                .write(&format!("PUT /v1/data/shop/registers/{round}{number}"), "v")
+                .await;
         }
         run(&source[0], "create").await;
         counts.push(batches(target).await.len());
@@ -314,7 +316,10 @@ async fn damaged_log_index_loses_only_the_changes_in_its_batch() {
         flip_bit(&index_of(&target, &batch));
     }
     let clone = region(1, &target, READER).start().await;
-    for (options, namespace) in [("all=true&force=true", "shop"), ("namespace=shop&into=copy", "copy")] {
+    for (options, namespace) in [
+        ("all=true&force=true", "shop"),
+        ("namespace=shop&into=copy", "copy"),
+    ] {
         assert_fails(&clone[0], &format!("restore?{options}"), "some changes since").await;
         assert_eq!(clone[0].rows(namespace).await.len(), 16);
     }
@@ -339,8 +344,15 @@ async fn data_is_restored_without_the_system_partition() {
     let target = tempdir().unwrap();
     let source = region(1, &target, WRITER).start_with_bucket().await;
     let node = &source[0];
-    let is_elsewhere = |key: &String| ["shop", "photos"].into_iter().all(|name| node.partition_of(name, key) != SYSTEM_PARTITION);
-    let key = (0..100).map(|number| format!("k{number}")).find(is_elsewhere).unwrap();
+    let is_elsewhere = |key: &String| {
+        ["shop", "photos"]
+            .into_iter()
+            .all(|name| node.partition_of(name, key) != SYSTEM_PARTITION)
+    };
+    let key = (0..100)
+        .map(|number| format!("k{number}"))
+        .find(is_elsewhere)
+        .unwrap();
     let write = format!("PUT /v1/data/shop/registers/{key}");
     node.write(&write, "dropped").await;
     node.write("DELETE /v1/data/shop", "").await;
@@ -349,13 +361,21 @@ async fn data_is_restored_without_the_system_partition() {
     run(node, "create?snapshot=true").await;
     source.stop().await;
     for batch in batches(&target).await {
-        if let BatchKind::Log { .. } | BatchKind::Snapshot { partition: SYSTEM_PARTITION, .. } = batch.kind {
+        if let BatchKind::Log { .. }
+        | BatchKind::Snapshot {
+            partition: SYSTEM_PARTITION,
+            ..
+        } = batch.kind
+        {
             flip_bit(&index_of(&target, &batch));
         }
     }
     let clone = region(1, &target, READER).start().await;
     assert_fails(&clone[0], "restore?all=true&force=true", "settings, access keys").await;
-    assert_eq!(clone[0].rows("shop").await[&format!("register/{key}/")], "current");
+    assert_eq!(
+        clone[0].rows("shop").await[&format!("register/{key}/")],
+        "current"
+    );
     clone.create_bucket().await;
     assert!(has_object(&clone[0], &key, "a").await);
     clone.stop().await;
@@ -372,11 +392,20 @@ async fn recovery_cluster_stays_closed_and_rejects_an_outdated_backup() {
         source.stop().await;
     }
     let [old, new] = targets;
-    let clone = region(1, &old, &format!("{READER}\nrestore_required = true")).start().await;
+    let clone = region(1, &old, &format!("{READER}\nrestore_required = true"))
+        .start()
+        .await;
     let node = &clone[0];
-    assert_fails(node, "restore?all=true", &format!("{} is newer", new.path().display())).await;
+    assert_fails(
+        node,
+        "restore?all=true",
+        &format!("{} is newer", new.path().display()),
+    )
+    .await;
     for verb in ["GET", "PUT"] {
-        let response = node.request(&format!("{verb} /v1/data/shop/registers/k"), &[], "").await;
+        let response = node
+            .request(&format!("{verb} /v1/data/shop/registers/k"), &[], "")
+            .await;
         response.problem_containing(503, "unavailable", "has not been restored");
     }
     drop(new);
@@ -385,7 +414,10 @@ async fn recovery_cluster_stays_closed_and_rejects_an_outdated_backup() {
     let opened = open(&old).await;
     let mut state = Manifest::load(&opened).await.unwrap().state;
     state.last_round.as_mut().unwrap().time = WallTime::from_millis(1);
-    opened.put("manifest.state", opened.encode("manifest.state", &state)).await.unwrap();
+    opened
+        .put("manifest.state", opened.encode("manifest.state", &state))
+        .await
+        .unwrap();
     assert_fails(node, "restore?all=true", "more than a day ago").await;
     run(node, "restore?all=true&at=end").await;
     assert_eq!(node.rows("shop").await["register/k/"], "v");
@@ -395,14 +427,17 @@ async fn recovery_cluster_stays_closed_and_rejects_an_outdated_backup() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prune_does_not_rely_on_an_unread_snapshot() {
     let target = tempdir().unwrap();
-    let cluster = region(1, &target, &format!("{WRITER}\nretention_ms = 500")).start().await;
+    let cluster = region(1, &target, &format!("{WRITER}\nretention_ms = 500"))
+        .start()
+        .await;
     let node = &cluster[0];
     run(node, "create").await;
     node.write("PUT /v1/data/shop/registers/k", "v").await;
     run(node, "create?snapshot=true").await;
     let holder = node.partition_of("shop", "k");
     let mut snapshots = batches(&target).await;
-    snapshots.retain(|batch| matches!(batch.kind, BatchKind::Snapshot { partition, .. } if partition == holder));
+    snapshots
+        .retain(|batch| matches!(batch.kind, BatchKind::Snapshot { partition, .. } if partition == holder));
     flip_bit(&index_of(&target, snapshots.last().unwrap()).with_file_name(batch::pack_name(0)));
     until(async || {
         run(node, "prune").await;

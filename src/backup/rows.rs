@@ -59,7 +59,10 @@ pub(super) fn is_delete_marker(event: &Event) -> bool {
 }
 
 /// Calls `read` with each partition and scan position in turn.
-pub(super) fn pages<'a, F>(count: PartitionCount, read: impl Fn(PartitionId, Bytes) -> F + Send + 'a) -> Pages<'a>
+pub(super) fn pages<'a, F>(
+    count: PartitionCount,
+    read: impl Fn(PartitionId, Bytes) -> F + Send + 'a,
+) -> Pages<'a>
 where
     F: Future<Output = Result<LogPage, BackupError>> + Send + 'a,
 {
@@ -87,7 +90,10 @@ pub(super) fn reader_of<'a>(image: &'a Image, record: &RecordId, now: WallTime) 
 }
 
 /// Finds the current version of an object in an image, which has no listing index.
-pub(super) fn current_version(reader: &Reader<'_>, record: &RecordId) -> Result<Option<ObjectView>, BackupError> {
+pub(super) fn current_version(
+    reader: &Reader<'_>,
+    record: &RecordId,
+) -> Result<Option<ObjectView>, BackupError> {
     let mut newest = None;
     scan(
         reader.store,

@@ -101,7 +101,9 @@ async fn check_clock(connection: &ConnectionArgs) -> Result<(), CliError> {
     let Ok(time) = humantime::parse_rfc3339(&text) else {
         return Ok(());
     };
-    let difference = SystemTime::now().duration_since(time).unwrap_or_else(|ahead| ahead.duration());
+    let difference = SystemTime::now()
+        .duration_since(time)
+        .unwrap_or_else(|ahead| ahead.duration());
     if difference <= CLOCK_DIFFERENCE_MAX {
         return Ok(());
     }
@@ -138,8 +140,8 @@ impl RestoreArgs {
 /// Runs `backup restore`.
 pub(super) async fn run(args: &RestoreArgs, context: &mut Context) -> Result<Outcome, CliError> {
     if args.at.as_ref().is_some_and(|at| at.is_relative) {
- Box::pin(check_clock(&context.connection)).await?;
-}
+        Box::pin(check_clock(&context.connection)).await?;
+    }
     if let Some(destination) = args.into.as_ref().or(args.namespace.as_ref()) {
         if !args.yes && !args.dry_run && !args.lost {
             let prefix = args.prefix.as_deref().unwrap_or_default();

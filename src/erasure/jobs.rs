@@ -315,8 +315,8 @@ impl Erasures {
         let is_confirmed = |erasure: &Erasure| erasure.unconfirmed().next().is_none();
         self.chunks.sweeps.set_erasing(pending.iter().any(is_confirmed));
         let counts = &self.counters.erasures;
-// An overdue erasure truncates the log that backups and sinks still need.
-let now = self.clock.passed_time();
+        // An overdue erasure truncates the log that backups and sinks still need.
+        let now = self.clock.passed_time();
         let ages = pending
             .iter()
             .map(|erasure| now.millis_since(erasure.job.requested_at));

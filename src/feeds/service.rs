@@ -168,7 +168,9 @@ impl Feeds {
                  consumers has been reached: delete unused consumers"
             )));
         }
-        self.iam.store_consumer(id, cursor, self.log.clock.latest_time()).await
+        self.iam
+            .store_consumer(id, cursor, self.log.clock.latest_time())
+            .await
     }
 
     /// Returns the current status of the consumers that match `filter`.

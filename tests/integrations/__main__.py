@@ -17,6 +17,7 @@ from handlers import handlers
 from hubs import hubs
 from notifications import notifications
 from object_lock import locked_backups, object_lock
+from recovery import recovery
 from runner import run_all
 from search import search
 from placement_operations import placement_operations
@@ -30,6 +31,7 @@ from upgrade import upgrade
 
 CASES = {
     "point-in-time": backups.point_in_time,
+    "recovery": recovery,
     "live-restore": backups.live_restore,
     "crashes": backups.crashes,
     "faults": backups.faults,

@@ -280,7 +280,7 @@ def faults(sandbox):
         check_error(node, ["verify"], *causes)
         check_error(node, ["restore", "--all"], *causes)
         if not is_restoring(node):
-            check(not cli(node, "export", "shop") and not node.s3.list_buckets().get("Buckets"), "a partial restore is readable")
+            check("no records" in cli(node, "export", "shop", fails=True) and not node.s3.list_buckets().get("Buckets"), "a partial restore is readable")
         file.write_bytes(intact)
         restore(node, "--all")
         check_equal("restore from the repaired backup", read_state(node), state)

@@ -45,8 +45,8 @@ pub(super) fn files_in(dir: &Path, base: &ObjectName) -> Result<Vec<LocalFile>, 
                     },
                 });
             } else {
-note(&format!("skipping {}: it is not a regular file", path.display()));
-}
+                note(&format!("skipping {}: it is not a regular file", path.display()));
+            }
         }
     }
     Ok(files)

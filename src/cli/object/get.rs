@@ -123,7 +123,9 @@ async fn get_all(
     });
     let downloads = downloads.buffer_unordered(transfer.requests.into());
     let outcome = transfer.run(downloads, context).await?;
-    if has_skipped.load(Ordering::Relaxed) { return Ok(Outcome::Negative); }
+    if has_skipped.load(Ordering::Relaxed) {
+        return Ok(Outcome::Negative);
+    }
     Ok(outcome)
 }
 

@@ -225,7 +225,7 @@ impl Backups {
             )
             .await,
             warnings: Vec::new(),
- time: None,
+            time: None,
         }
     }
 }

@@ -331,7 +331,7 @@ pub(super) async fn start_full_node(certificates: &CertificateDir) -> (Node, Clu
     .await
 }
 
-/// Threads are never restarted, so their panics are injected into the actors that watch them.
+/// The panics of threads are injected into the actors that watch them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_activity_of_a_full_node_recovers_from_a_panic() {
     let certificate = TestCertificate::new();

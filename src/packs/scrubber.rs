@@ -76,6 +76,13 @@ async fn scrub(region: Arc<PackRegion>, activity: Activity) -> Result<(), Failur
 /// Refetches the replicas of lost disks and drains disks. Fails while a disk has failed, which
 /// degrades the node's health.
 async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Failure> {
+    let is_cold_failing = region.stats.tally.lock().cold_error.is_some();
+    region
+        .conditions
+        .set("cold/unavailable", is_cold_failing.then(cold_store_failing));
+    let disks = region.shards.disks();
+    region.conditions.set("disks/full", out_of_space(&disks));
+    // Draining fails if the other disks are full, which must not hide the conditions.
     loop {
         let changes = region.chunks.stored().reconcile_disks().await.map_err(external)?;
         if changes.has_lost_chunks {
@@ -85,12 +92,6 @@ async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Fai
             break;
         }
     }
-    let is_cold_failing = region.stats.tally.lock().cold_error.is_some();
-    region
-        .conditions
-        .set("cold/unavailable", is_cold_failing.then(cold_store_failing));
-    let disks = region.shards.disks();
-    region.conditions.set("disks/full", out_of_space(&disks));
     match disks
         .into_iter()
         .find(|disk| matches!(disk.state, DiskState::Failed | DiskState::ReadOnly))

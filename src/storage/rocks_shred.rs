@@ -112,7 +112,7 @@ impl Shredder<'_> {
                 return Ok(old);
             }
         }
-        Err(self.error("the manifest was not replaced; restart the node to replace it"))
+        Err(self.error("the manifest has not been replaced yet; the next attempt continues"))
     }
 
     /// Waits until each file in `names` has been deleted or is a live SST file.

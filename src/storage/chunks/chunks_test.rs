@@ -542,3 +542,13 @@ async fn writer_continues_after_a_panic() {
     assert_eq!(chunks.has(&[before, after]).await.unwrap(), [true; 2]);
     assert!(findings(harness.data.path(), &harness.store).is_empty());
 }
+
+#[tokio::test]
+async fn unreadable_segment_does_not_prevent_startup() {
+    let data = tempfile::tempdir().unwrap();
+    let unreadable = segment_path(data.path(), SegmentNumber(7));
+    fs::create_dir_all(&unreadable).unwrap();
+    let chunks = open(data.path(), &MemoryStore::new());
+    chunks.put(sample_bytes(0, 1000).into()).await.unwrap();
+    assert!(unreadable.exists());
+}

@@ -114,7 +114,13 @@ pub(super) fn scan(index: &Index) -> Result<SegmentNumber, StoreError> {
         }
         // An older segment has unindexed records if its disk was missing after a power failure.
         if home.is_none() && used.is_none_or(|used| used.end < bytes) {
-            replay_segment(index, &path, number)?;
+            match replay_segment(index, &path, number) {
+                Err(StoreError::Engine { path: file, detail }) if file == path => {
+                    tracing::error!(file = %file.display(), detail, "skipping an unreadable chunk segment; check the disk");
+                    continue;
+                }
+                replayed => replayed?,
+            }
         }
         homes.insert(number, disk);
     }

@@ -23,6 +23,7 @@ pub(crate) struct Nodes {
     pub(crate) settled: u16,
     /// Whether a membership change or a repair is unfinished. Stays true until all partitions are
     /// settled, and a survey of the current members has found no object data left to rebuild.
+    /// `/v1/cluster/durability` reports the data that cannot be rebuilt.
     #[serde(default)]
     pub(crate) rebuilding: bool,
     /// The nodes, sorted by name.

@@ -143,7 +143,7 @@ impl LocalChunks {
     pub(super) async fn store_uploaded_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, RegionError> {
         let owner = chunk.id().owner();
         if let Some(budget) = self.quotas.chunk_budget(owner) {
-            let stored = self.chunks.stored().owner_bytes(owner);
+            let stored = self.chunks.charged_bytes(owner);
             if stored.map_err(|error| unavailable(&error))? > budget.reject_above {
                 self.chunks.sweeps.request(owner, false);
                 return Err(RegionError::no_room_for_upload());

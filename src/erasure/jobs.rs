@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use crate::catalog::scope::EngineScope;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::writer::Writer;
+use crate::erasure::purger::WAITING_PREFIX;
 use crate::erasure::records::ErasureRecords;
 use crate::model::access::Grant;
 use crate::model::erasure::{
@@ -324,6 +325,19 @@ impl Erasures {
             .oldest_age_ms
             .store(ages.max().unwrap_or(0), Ordering::Relaxed);
         counts.pending.store(pending.len() as u64, Ordering::Relaxed);
+        let truncating = pending.iter().filter(|erasure| !self.has_compacted(erasure));
+        counts
+            .truncating
+            .store(truncating.count() as u64, Ordering::Relaxed);
+    }
+
+    /// Returns whether every node of the region has finished, or waits only for its quarantine.
+    fn has_compacted(&self, erasure: &Erasure) -> bool {
+        self.records.nodes().iter().all(|node| {
+            erasure.nodes.get(node).is_some_and(|progress| {
+                progress.stage == Stage::Compacted || progress.detail.starts_with(WAITING_PREFIX)
+            })
+        })
     }
 }
 

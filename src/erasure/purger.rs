@@ -19,6 +19,7 @@ use crate::model::chunk::{ChunkId, ChunkOwner};
 use crate::model::erasure::{Erasure, ErasureId, Job, Keys, NodeProgress, Part, Scope, Stage, Vectors};
 use crate::model::ids::{Namespace, PartitionId};
 use crate::model::partition_set::PartitionScope;
+use crate::model::quarantine::{Remainder, Uptime};
 use crate::model::raft::RaftIndex;
 use crate::model::record::RowId;
 use crate::model::rows::Row;
@@ -46,6 +47,27 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits compactions to a quarter of the time, because any tenant's admin can request them.
 const COMPACTION_THROTTLE: Throttle = Throttle::new(3);
 
+/// Maximum interval between checks of the unknown data that an erasure is waiting for.
+const RECHECK_INTERVAL_MAX: Duration = Duration::from_secs(300);
+
+/// Start of the status of a node on which only unknown object data remains.
+pub(super) const WAITING_PREFIX: &str = "waiting for object data in quarantine";
+
+/// Returns the status of a node that has to keep `remainder`.
+fn waiting_detail(remainder: &Remainder) -> String {
+    let advice = match remainder {
+        Remainder::Foreign(directory) => format!(
+            "delete the directory {directory} in the cold store once `atoll verify` succeeds and no \
+             other cluster needs it"
+        ),
+        Remainder::PossiblyListed => {
+            "an object is missing its chunk list, so restore or delete the objects that `atoll verify` lists".to_owned()
+        }
+        _ => "wait for up to a week, or run `atoll storage purge --force` in this region if no recovery is in progress".to_owned(),
+    };
+    format!("{WAITING_PREFIX}, which may include erased values: {advice}")
+}
+
 /// `None` if a step is finished, or else a description of the condition that it is waiting for.
 type Blocker = Option<String>;
 
@@ -60,6 +82,15 @@ struct Round {
     /// Unreferenced chunks that have not been removed yet.
     chunks: Option<BTreeSet<ChunkId>>,
     packs: Option<ErasureProgress>,
+    /// Keeps the chunk owners registered as erased, except while the erasure waits.
+    owners: Option<Arc<BTreeSet<ChunkOwner>>>,
+    /// The object data that the latest attempt left.
+    remainder: Remainder,
+    /// Whether the files have been compacted, although unknown data remains.
+    is_compacted: bool,
+    /// The next check of the unknown data. Purging the quarantine makes the check due.
+    recheck_at: Uptime,
+    recheck_interval: Duration,
 }
 
 /// Purges deleted values from one node.
@@ -82,7 +113,7 @@ impl Purger {
         self.records.database.store.as_ref()
     }
 
-    /// Advances an erasure as far as possible. Returns `true` if only the compaction remains.
+    /// Advances an erasure as far as possible. Returns `true` if the files must be compacted.
     async fn advance(&self, erasure: &Erasure, round: &mut Round) -> Result<bool, Failure> {
         let Some(barriers) = erasure.barriers() else {
             // An unreachable region can delay the barriers for days.
@@ -96,26 +127,59 @@ impl Purger {
         if stage == Stage::Cleared && !erasure.have_reached(&self.records.nodes(), Stage::Cleared) {
             return Ok(false);
         }
-        let mut blocker = self.clear(erasure, &barriers, round).await?;
-        if blocker.is_none() && stage == Stage::Started {
+        let started = self.chunks.quarantine.now();
+        if started < round.recheck_at {
+            return Ok(false);
+        }
+        if let Some(blocker) = self.clear(erasure, &barriers, round).await? {
+            self.report(erasure, stage, &blocker).await?;
+            return Ok(false);
+        }
+        let owners = Arc::new(self.chunk_owners(&erasure.job.scope).await?);
+        if stage == Stage::Started {
+            // The other nodes purge their release records in the second round.
+            Box::pin(self.sweeper.import_releases(&owners)).await?;
             self.report(erasure, Stage::Cleared, "clearing the logs").await?;
             return Ok(false);
         }
-        let owners = self.chunk_owners(&erasure.job.scope).await?;
-        if blocker.is_none()
-            && !self
-                .sweeper
-                .remove_unreferenced(&owners, &mut round.chunks)
-                .await?
-        {
-            blocker = Some("removing unreferenced chunks that are no longer in use".to_owned());
+        if let Some(blocker) = Box::pin(self.remove_chunks(&owners, round)).await? {
+            self.report(erasure, stage, &blocker).await?;
+            return Ok(false);
         }
-        if blocker.is_none() && !Box::pin(self.compactor.erase(&owners, &mut round.packs)).await? {
-            blocker = Some("rewriting the packs that contain unreferenced chunks".to_owned());
+        if round.remainder == Remainder::Nothing || !round.is_compacted {
+            self.report(erasure, stage, "compacting the files").await?;
+            return Ok(true);
         }
-        let detail = blocker.as_deref().unwrap_or("compacting the files");
-        self.report(erasure, stage, detail).await?;
-        Ok(blocker.is_none())
+        drop(round.owners.take());
+        round.recheck_interval = RECHECK_INTERVAL_MAX.min(round.recheck_interval + super::POLL_INTERVAL);
+        round.recheck_at = started.plus(round.recheck_interval);
+        self.report(erasure, stage, &waiting_detail(&round.remainder))
+            .await?;
+        Ok(false)
+    }
+
+    /// Removes the released chunks of `owners`, and records in `round` which data remains.
+    async fn remove_chunks(
+        &self,
+        owners: &Arc<BTreeSet<ChunkOwner>>,
+        round: &mut Round,
+    ) -> Result<Blocker, Failure> {
+        self.chunks.sweeps.add_erased(owners);
+        round.owners = Some(Arc::clone(owners));
+        let replicas = Box::pin(self.sweeper.remove_unreferenced(owners, &mut round.chunks)).await?;
+        if replicas == Remainder::Removable {
+            return Ok(Some(
+                "removing unreferenced chunks that are no longer in use".to_owned(),
+            ));
+        }
+        let packs = Box::pin(self.compactor.erase(owners, &mut round.packs)).await?;
+        if packs == Remainder::Removable {
+            return Ok(Some(
+                "rewriting the packs that contain unreferenced chunks".to_owned(),
+            ));
+        }
+        round.remainder = replicas.max(packs);
+        Ok(None)
     }
 
     /// Removes the erased values from everything that the store can still read.
@@ -283,8 +347,9 @@ impl Purger {
         Ok(owners)
     }
 
-    /// Rewrites the files once for all of `erasures`, and records their completion on this node.
-    async fn compact(&self, erasures: &[&Erasure]) -> Result<(), Failure> {
+    /// Rewrites the files once for all of `erasures`, and records those in `finished` as complete on
+    /// this node.
+    async fn compact(&self, erasures: &[&Erasure], finished: &[&Erasure]) -> Result<(), Failure> {
         let partitions = || {
             erasures
                 .iter()
@@ -302,9 +367,9 @@ impl Purger {
             .database
             .run(move |store| store.shred(&rows))
             .await??;
-        let completed = markers(erasures.iter().map(|erasure| erasure.id));
+        let completed = markers(finished.iter().map(|erasure| erasure.id));
         self.records.commit_locally(completed).await?;
-        for erasure in erasures {
+        for erasure in finished {
             self.report(erasure, Stage::Compacted, "complete").await?;
         }
         Ok(())
@@ -375,7 +440,14 @@ impl Worker for PurgeWorker {
         if ready.is_empty() || started < self.next_compaction {
             return result.map(|()| Next::Scheduled).map_err(external);
         }
-        let compacted = purger.compact(&ready).await;
+        let mut finished = Vec::new();
+        for &erasure in &ready {
+            if let Some(round) = self.rounds.get_mut(&(erasure.id, Stage::Cleared)) {
+                round.is_compacted = true;
+                finished.extend((round.remainder == Remainder::Nothing).then_some(erasure));
+            }
+        }
+        let compacted = purger.compact(&ready, &finished).await;
         self.next_compaction = Instant::now() + COMPACTION_THROTTLE.delay(started);
         if let Err(failure) = compacted {
             // Repeat the rounds, because reopening the store may have undone their deferred writes.

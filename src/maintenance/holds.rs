@@ -63,13 +63,15 @@ impl Holds {
         };
         let mut holds = vec![hold(younger_than(REGISTRATION_TIME), limit)];
         let is_watched = self.consumers.feed_lease()? > self.clock.passed_time();
-        holds.extend(match (is_watched, erasures.pending.load(Ordering::Relaxed) > 0) {
+        let is_erasing = erasures.truncating.load(Ordering::Relaxed) > 0;
+        holds.extend(match (is_watched, is_erasing) {
             (true, true) => Some(hold(younger_than(RETENTION_DURING_ERASURE), limit)),
             (true, false) => Some(hold(younger_than(Duration::MAX), limit)),
             (false, false) => Some(hold(younger_than(Duration::MAX), UNWATCHED_BYTES_MAX)),
             (false, true) => None,
         });
-        let is_erasure_overdue = erasures.oldest_age_ms.load(Ordering::Relaxed) > ERASURE_DELAY_MS_MAX;
+        let is_erasure_overdue =
+            is_erasing && erasures.oldest_age_ms.load(Ordering::Relaxed) > ERASURE_DELAY_MS_MAX;
         // A consumer that keeps storing an old cursor does not count as stalled.
         let age_max = Duration::from_millis(if is_erasure_overdue {
             ERASURE_DELAY_MS_MAX

@@ -78,6 +78,18 @@ pub enum ObjectBytes {
     Manifests(Vec<ManifestRef>),
 }
 
+impl ObjectBytes {
+    /// Returns the chunks or manifests that a row with this data references directly.
+    #[must_use]
+    pub fn chunks(&self) -> Vec<ChunkId> {
+        match self {
+            Self::Inline(_) => Vec::new(),
+            Self::Chunks(chunks) => chunks.iter().map(|chunk| chunk.id).collect(),
+            Self::Manifests(manifests) => manifests.iter().map(|manifest| manifest.id).collect(),
+        }
+    }
+}
+
 impl Default for ObjectBytes {
     fn default() -> Self {
         Self::Inline(Bytes::new())
@@ -124,11 +136,7 @@ impl ObjectVersion {
     /// tracked when the manifest is stored.
     #[must_use]
     pub fn chunks(&self) -> Vec<ChunkId> {
-        match &self.bytes {
-            ObjectBytes::Inline(_) => Vec::new(),
-            ObjectBytes::Chunks(chunks) => chunks.iter().map(|chunk| chunk.id).collect(),
-            ObjectBytes::Manifests(manifests) => manifests.iter().map(|manifest| manifest.id).collect(),
-        }
+        self.bytes.chunks()
     }
 
     /// Returns the segments of an SSE-C or SSE-KMS object, each with the size of its plaintext.

@@ -112,6 +112,21 @@ impl Release {
     }
 }
 
+/// The object data that an erasure has yet to remove. Later variants take precedence in a report.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Remainder {
+    #[default]
+    Nothing,
+    /// Objects in the cold directory of another catalog.
+    Foreign(String),
+    /// Unknown data, which may or may not belong to the erased objects.
+    Quarantined,
+    /// Unknown chunks that a missing manifest may list.
+    PossiblyListed,
+    /// Data whose removal is in progress.
+    Removable,
+}
+
 /// A number of items, and their size as far as it is known.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Amount {

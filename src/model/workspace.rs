@@ -10,7 +10,8 @@ mod preparation;
 mod read_limits;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::model::change::{Change, ChangeMeta, Commit, ConflictPolicy, Delta};
 use crate::model::feed::Resolution;
@@ -18,6 +19,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{Seq, SubKey};
 use crate::model::lineage::Lineage;
 use crate::model::mutation::{self, Mutation};
+use crate::model::object::ObjectVersion;
 use crate::model::record::{RecordId, RecordType, RowId};
 use crate::model::rows::{
     self, Collection, ConflictOutcome, DropMarker, LosingVersion, PartCounts, Row, Summary, TypeMismatch,
@@ -75,6 +77,10 @@ pub struct Overlay {
     pub losing_versions: Vec<RowConflict>,
     /// Conflict policy of each register write that left multiple visible versions.
     pub sibling_policies: Vec<ConflictPolicy>,
+    /// The object versions and upload parts that were written, even if their row does not keep them.
+    pub written_versions: Vec<(RowId, Arc<ObjectVersion>)>,
+    /// Rows that a repair has replaced.
+    pub repaired: BTreeSet<RowId>,
 }
 
 impl Overlay {
@@ -101,6 +107,7 @@ struct UndoLog {
     summaries: Vec<(RecordId, Option<Summary>)>,
     losing_versions_len: usize,
     sibling_policies_len: usize,
+    written_versions_len: usize,
     resolutions_len: usize,
 }
 
@@ -223,6 +230,16 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         {
             self.overlay.sibling_policies.push(*policy);
         }
+        let written = match &change.delta {
+            Delta::ObjectPut { value, .. } | Delta::ObjectRestore { value, .. } => value.version(),
+            Delta::UploadPut { value, .. } => Some(value),
+            _ => None,
+        };
+        if let Some(version) = written {
+            self.overlay
+                .written_versions
+                .push((id.clone(), Arc::clone(version)));
+        }
         self.row_entry(&id)?.after = after;
         if let (Some(undo), Some(old)) = (&mut self.undo, old) {
             undo.rows.push((id, old));
@@ -323,6 +340,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         if let Some(before) = &before {
             self.record_losing_versions(&id, rows::lost_in_repair(before, after.as_ref()));
         }
+        self.overlay.repaired.insert(id.clone());
         self.overlay.rows.insert(id, OverlayEntry { before, after });
     }
 
@@ -334,6 +352,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             losing_versions_len: self.overlay.losing_versions.len(),
             resolutions_len: self.resolutions.len(),
             sibling_policies_len: self.overlay.sibling_policies.len(),
+            written_versions_len: self.overlay.written_versions.len(),
         });
     }
 
@@ -375,6 +394,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         self.resolutions.truncate(undo.resolutions_len);
         self.overlay.losing_versions.truncate(undo.losing_versions_len);
         self.overlay.sibling_policies.truncate(undo.sibling_policies_len);
+        self.overlay.written_versions.truncate(undo.written_versions_len);
     }
 }
 

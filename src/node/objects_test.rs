@@ -166,13 +166,6 @@ async fn unreferenced_chunks_are_collected_after_grace_period() {
     assert_eq!(chunks(), 3 * 18);
     // Brings the total to 1.25 times the grace period.
     sleep(GRACE * 3 / 4).await;
-    assert_eq!(
-        chunks(),
-        2 * 18,
-        "the chunks that never had a row are quarantined"
-    );
-    site.chunks().quarantine.expire_all();
-    sleep(GRACE / 4).await;
     assert_eq!(chunks(), 18);
     let read = site.read_object("a", &versions[1], 0..CHUNK_BYTES_MAX * 17).await;
     assert!(read.unwrap() == content("new", CHUNK_BYTES_MAX * 17));

@@ -150,6 +150,13 @@ async fn cold_objects_of_an_unknown_catalog_are_copied_and_never_deleted() {
     assert!(is_readable(node, "a").await);
     assert_eq!(scan(node, "purge?force=true").await, ["foreign_objects"]);
     assert!(before.keys().all(|path| cold.objects().contains_key(path)));
+
+    let status = start_erasure(node, "a").await;
+    wait_for_advice(node, &status, "delete the directory").await;
+    for path in before.keys() {
+        cold.remove(path).await.unwrap();
+    }
+    wait_for_completion(node, &status).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -278,11 +285,65 @@ async fn interrupted_pack_is_deleted_once_its_chunks_are_in_another_pack() {
     assert!(is_readable(&nodes[0], "STANDARD_IA").await);
 }
 
-async fn erase(node: &ClusterNode, prefix: &str) {
+/// Starts an erasure and returns the request for its status.
+pub(super) async fn start_erasure(node: &ClusterNode, prefix: &str) -> String {
     let request = format!("POST /v1/cluster/erasures?namespace=photos&prefix={prefix}");
     let started = node.request_ok(&request, "").await.json();
-    let status = format!("GET /v1/cluster/erasures/{}", started["id"].as_str().unwrap());
-    until(async || node.request_ok(&status, "").await.json()["state"] == "complete").await;
+    format!("GET /v1/cluster/erasures/{}", started["id"].as_str().unwrap())
+}
+
+pub(super) async fn wait_for_advice(node: &ClusterNode, status: &str, advice: &str) {
+    until(async || {
+        node.request_ok(status, "")
+            .await
+            .json()
+            .to_string()
+            .contains(advice)
+    })
+    .await;
+}
+
+pub(super) async fn wait_for_completion(node: &ClusterNode, status: &str) {
+    until(async || node.request_ok(status, "").await.json()["state"] == "complete").await;
+}
+
+async fn erase(node: &ClusterNode, prefix: &str) {
+    let status = start_erasure(node, prefix).await;
+    wait_for_completion(node, &status).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn erasure_keeps_unknown_data_and_completes_after_a_purge() {
+    let nodes = start_node(&Arc::default()).await;
+    let node = &nodes[0];
+    put(node, "packed", "STANDARD_IA", &body("packed")).await;
+    settle(&nodes, &[Tier::Warm]).await;
+    clear(node, Family::References);
+    node.chunks().put(body("replica").into()).await.unwrap();
+    put(node, "secret", "STANDARD", &body("secret")).await;
+    let stored = || ["secret", "packed", "replica"].map(|key| node.disk.contains(&content(key, 32)));
+
+    let status = start_erasure(node, "secret").await;
+    wait_for_advice(node, &status, "atoll storage purge").await;
+    assert_eq!(stored(), [false, true, true]);
+    scan(node, "purge?force=true").await;
+    sleep(DAY).await;
+    assert_eq!(stored(), [false; 3]);
+    wait_for_completion(node, &status).await;
+}
+
+#[tokio::test]
+async fn failed_upload_is_released_on_every_holder() {
+    let cluster = TestCluster::builder()
+        .region("us", 3)
+        .partitions(1)
+        .start_with_bucket()
+        .await;
+    let ids = cluster[0].store_object("a", &body("a")).await.bytes.chunks();
+    for node in cluster.nodes() {
+        until(async || node.chunks().evidence(ids.clone()).await.unwrap()[0].is_released).await;
+    }
+    cluster.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

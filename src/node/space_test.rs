@@ -1,5 +1,6 @@
 //! Tests of how the space of deleted objects returns (decision 0100).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -10,8 +11,9 @@ use crate::model::object::{ManifestRef, ObjectBytes};
 use crate::model::request::Precondition;
 use crate::model::session::Consistency;
 use crate::model::storage_class::Tier;
-use crate::node::packs_test::{active_packs, settle};
-use crate::node::test_cluster::objects::{content, version_of};
+use crate::node::packs_test::{active_packs, packing, put, settle};
+use crate::node::quarantine_test::{start_erasure, wait_for_advice, wait_for_completion};
+use crate::node::test_cluster::objects::content;
 use crate::node::test_cluster::{ClusterNode, TestCluster, until};
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
 use crate::wire::keys::references::{ReferenceKey, Referrer};
@@ -76,10 +78,9 @@ async fn mass_deletion_is_reported_and_does_not_raise_usage() {
     assert_eq!(status(&node).await["reclaimable_bytes"], 0);
 }
 
-#[tokio::test(start_paused = true)]
-async fn lost_chunk_list_keeps_its_chunks_and_blocks_nothing() {
-    let node = start(2000).await;
-    // The large object consists of a packed chunk and a replica.
+/// Writes an object that consists of the packed chunk of the object `9` and a replica. Returns its
+/// chunk list, which no node stores.
+async fn put_without_chunk_list(node: &ClusterNode) -> Chunk {
     let packed = node.find_object("9").await.unwrap();
     let mut stored = node.store_object("large", &content("replica", SIZE)).await;
     let (ObjectBytes::Chunks(first), ObjectBytes::Chunks(second)) = (&packed.bytes, &stored.bytes) else {
@@ -95,8 +96,53 @@ async fn lost_chunk_list_keeps_its_chunks_and_blocks_nothing() {
     node.put_object("large", &stored, Consistency::LocalQuorum, Precondition::None)
         .await
         .unwrap();
-    let version = version_of(&stored);
-    drop(stored);
+    list
+}
+
+async fn assert_readable_with(node: &ClusterNode, list: Chunk) {
+    node.chunks().put(list).await.unwrap();
+    let version = node.find_object("large").await.unwrap();
+    let read = node.read_object("large", &version, 0..2 * SIZE).await.unwrap();
+    assert!(read == [content("9", SIZE), content("replica", SIZE)].concat());
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_chunk_list_keeps_chunks_that_a_deleted_object_shared() {
+    let node = start(2000).await;
+    let list = put_without_chunk_list(&node).await;
+    sleep(Duration::from_secs(21)).await;
+    node.s3("PUT /photos/r", &[], &content("replica", SIZE))
+        .await
+        .expect(200);
+    delete(&node, "0123456789r").await;
+    sleep(Duration::from_secs(5)).await;
+    assert_readable_with(&node, list).await;
+}
+
+#[tokio::test]
+async fn lost_chunk_list_does_not_stop_repacking_while_a_member_is_down() {
+    let builder = TestCluster::builder().region("us", 3).partitions(1);
+    let mut cluster = packing(builder, &Arc::default()).start_with_bucket().await;
+    put(&cluster[0], "9", "STANDARD_IA", &content("9", SIZE)).await;
+    settle(cluster.nodes(), &[Tier::Warm]).await;
+    put_without_chunk_list(&cluster[0]).await;
+    delete(&cluster[0], "9").await;
+    cluster.stop_node("us-3").await;
+    until(async || {
+        for node in cluster.nodes() {
+            node.chunks().quarantine.expire_all();
+        }
+        active_packs(&cluster[0]).is_empty()
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_chunk_list_keeps_unknown_chunks_while_repacking_and_erasures_continue() {
+    let node = start(2000).await;
+    let list = put_without_chunk_list(&node).await;
+    let chunk = node.find_object("9").await.unwrap().chunks()[0];
     delete(&node, "9").await;
     let mut set = WriteSet::new();
     set.delete(
@@ -111,15 +157,10 @@ async fn lost_chunk_list_keeps_its_chunks_and_blocks_nothing() {
 
     delete(&node, "012345").await;
     until(async || !is_stored(&node, "0")).await;
-    let started = node
-        .request_ok("POST /v1/cluster/erasures?namespace=photos&prefix=6", "")
-        .await
-        .json();
-    let erasure = format!("GET /v1/cluster/erasures/{}", started["id"].as_str().unwrap());
-    until(async || node.request_ok(&erasure, "").await.json()["state"] == "complete").await;
+    let erasure = start_erasure(&node, "6").await;
+    wait_for_advice(&node, &erasure, "missing its chunk list").await;
     assert!(!is_stored(&node, "6"));
 
-    node.chunks().put(list).await.unwrap();
-    let read = node.read_object("large", &version, 0..2 * SIZE).await.unwrap();
-    assert!(read == [content("9", SIZE), content("replica", SIZE)].concat());
+    assert_readable_with(&node, list).await;
+    wait_for_completion(&node, &erasure).await;
 }

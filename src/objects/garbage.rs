@@ -122,7 +122,10 @@ impl GarbageCollector {
         self.chunks
             .quarantine
             .set_amount(UnknownKind::Chunks, quarantined);
-        self.chunks.purge_markers().await?;
+        // An erasure needs the markers, and purges them itself.
+        if !self.chunks.sweeps.is_erasing() {
+            self.chunks.purge_markers().await?;
+        }
         on_progress(total, total);
         while self.chunks.stored().compact().await? > 0 {}
         Ok(removed)

@@ -16,6 +16,7 @@
 //! or interpret object data.
 
 mod expirer;
+mod failed_uploads;
 mod failure;
 mod frames;
 mod garbage;
@@ -33,6 +34,7 @@ mod sweep;
 mod upload;
 
 pub(crate) use expirer::Expirer;
+pub(crate) use failed_uploads::FailedUploads;
 pub(crate) use frames::Sealer;
 pub(crate) use garbage::GarbageCollector;
 pub(crate) use lifecycle::Lifecycle;

@@ -272,7 +272,7 @@ impl Reservations {
         }
         if let Some((holder, _)) = reservation.quotas.last().filter(|_| has_room) {
             let owner = ChunkOwner::for_namespace(holder);
-            let stored = self.chunks.stored().owner_bytes(owner);
+            let stored = self.chunks.charged_bytes(owner);
             let stored = stored.map_err(|error| RegionError::unavailable(error.to_string()))?;
             let wanted = stored + table.get(holder).map_or(0, |all| all.unwritten) + additional;
             if self

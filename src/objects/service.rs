@@ -319,7 +319,11 @@ impl Objects {
         if !result.as_ref().is_err_and(may_still_commit) {
             pending.chunks.clear();
         }
-        if verifies && matches!(&result, Ok(QueryResult::Written(written)) if written.outcome.is_ok()) {
+        let is_written = matches!(&result, Ok(QueryResult::Written(written)) if written.outcome.is_ok());
+        if is_written {
+            self.uploader.failed.on_written(&version.chunks());
+        }
+        if verifies && is_written {
             let restored = self
                 .replicas
                 .restore_majority(partition, version, admission)

@@ -18,6 +18,8 @@ use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::coordinator::writer::Writer;
 use crate::model::chunk::{ChunkId, ChunkOwner};
 use crate::model::limits;
+use crate::model::quarantine::Remainder;
+use crate::objects::failed_uploads::FailedUploads;
 use crate::packs::PackRegion;
 use crate::ports::chunks::ChunkError;
 use crate::ports::clock::ClusterClock;
@@ -33,6 +35,10 @@ const SPACE_THROTTLE: Throttle = Throttle::new(4);
 const PAUSE: Duration = Duration::from_millis(250);
 /// Segment files are compacted once their dead space has grown by this many bytes.
 const COMPACTION_BYTES: u64 = 8 * 1024 * 1024;
+
+/// Time for which an unknown chunk still counts against its owner's budget. A failed upload is
+/// released sooner, and a new upload waits longer for space.
+const CHARGED_FOR: Duration = Duration::from_secs(5);
 
 /// Maximum number of unreferenced chunks that an erasure tracks in memory.
 const TRACKED_CHUNKS_MAX: usize = 65_536;
@@ -53,6 +59,7 @@ pub(crate) struct Sweeper {
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) writer: Arc<Writer>,
     pub(crate) region: Arc<PackRegion>,
+    pub(crate) failed_uploads: Arc<FailedUploads>,
     /// Shared only by budget sweeps, because two sweeps must not share a candidate.
     pub(crate) running: RwLock<()>,
 }
@@ -79,38 +86,11 @@ impl Sweeper {
         result.map(|()| has_freed)
     }
 
-    /// Removes the chunks from `ids` that a lost manifest may list. An erasure keeps those chunks.
-    async fn exclude_possibly_listed(
-        &self,
-        ids: &mut Vec<ChunkId>,
-        owner: ChunkOwner,
-    ) -> Result<(), ChunkError> {
-        if !ids.is_empty()
-            && self
-                .chunks
-                .missing_manifests()
-                .await?
-                .lost_owners
-                .contains(&owner)
-        {
-            let mut releases = self
-                .chunks
-                .releases(ids.clone(), self.clock.latest_time())
-                .await?
-                .into_iter();
-            ids.retain(|_| {
-                releases
-                    .next()
-                    .flatten()
-                    .is_some_and(|release| release.is_deleted)
-            });
-        }
-        Ok(())
-    }
-
     /// Handles requests for garbage collection sweeps forever. Chunk owners are swept concurrently,
     /// so that an owner with many chunks does not delay the other owners.
     async fn run(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
+        // Starts the time after which a manifest counts as lost. Later scans report a failure.
+        let _ = self.chunks.missing_manifests().await;
         let dead_bytes = Mutex::new(0);
         let (mut active, mut running) = (BTreeSet::new(), FuturesUnordered::new());
         loop {
@@ -140,7 +120,7 @@ impl Sweeper {
         activity: &Activity,
     ) -> ChunkOwner {
         let is_over = || {
-            let stored = self.chunks.stored().owner_bytes(owner).unwrap_or(0);
+            let stored = self.chunks.charged_bytes(owner).unwrap_or(0);
             self.quotas
                 .chunk_budget(owner)
                 .is_some_and(|budget| stored > budget.collect_above)
@@ -179,7 +159,36 @@ impl Sweeper {
         Ok(owners)
     }
 
-    /// Runs one sweep for an erasure. Returns `true` once every chunk of `owners` that was
+    /// Copies the release records that only other nodes have, for example because the partition of a
+    /// chunk has moved there.
+    pub(crate) async fn import_releases(&self, owners: &BTreeSet<ChunkOwner>) -> Result<(), Failure> {
+        for &owner in owners {
+            let mut after = Some(ChunkId::lower_bound(owner));
+            while after.is_some_and(|after| after.owner() == owner) {
+                let mut page = self.chunks.stored().list(after).await?;
+                page.ids.retain(|id| id.owner() == owner);
+                self.find_unreferenced(page.ids).await?;
+                after = page.next;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the chunks among `ids` that no node references, and imports their release records.
+    async fn find_unreferenced(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, Failure> {
+        let ids = self.replicator.unreferenced_in_region(ids).await?;
+        if !ids.is_empty() {
+            let evidence = self.region.evidence(&ids).await?;
+            let mut released = Vec::new();
+            for (id, evidence) in ids.iter().zip(evidence) {
+                released.extend(evidence.is_released.then_some(*id));
+            }
+            self.chunks.release_unknown(released, Duration::MAX).await?;
+        }
+        Ok(ids)
+    }
+
+    /// Runs one sweep for an erasure. Nothing remains once every chunk of `owners` that was
     /// unreferenced at the first call has been removed or is referenced again.
     ///
     /// `remaining` tracks those chunks between calls and must start as `None`. Later uploads are
@@ -188,33 +197,78 @@ impl Sweeper {
         &self,
         owners: &BTreeSet<ChunkOwner>,
         remaining: &mut Option<BTreeSet<ChunkId>>,
-    ) -> Result<bool, Failure> {
+    ) -> Result<Remainder, Failure> {
         let mut found = BTreeSet::new();
+        let mut total = Remainder::Nothing;
         for &owner in owners {
-            let exclusive = self.running.write().await;
-            self.sweep(owner, Cause::Erasure).await?;
-            drop(exclusive);
+            let mut remainder = Remainder::Nothing;
             let mut after = Some(ChunkId::lower_bound(owner));
-            while after.is_some_and(|after| after.owner() == owner) && found.len() < TRACKED_CHUNKS_MAX {
+            while after.is_some_and(|after| after.owner() == owner) {
                 let mut page = self.chunks.stored().list(after).await?;
                 let is_tracked = |id: &ChunkId| remaining.as_ref().is_none_or(|ids| ids.contains(id));
                 page.ids.retain(|id| id.owner() == owner && is_tracked(id));
-                let mut unreferenced = self.replicator.unreferenced_in_region(page.ids).await?;
-                self.exclude_possibly_listed(&mut unreferenced, owner).await?;
-                found.extend(unreferenced);
+                let unreferenced = self.find_unreferenced(page.ids).await?;
+                remainder = remainder.max(self.classify(&unreferenced).await?);
+                if found.len() < TRACKED_CHUNKS_MAX {
+                    found.extend(unreferenced);
+                }
                 after = page.next;
             }
+            if remainder == Remainder::Removable {
+                let _exclusive = self.running.write().await;
+                self.sweep(owner, Cause::Erasure).await?;
+            }
+            total = total.max(remainder);
         }
-        let is_done = found.is_empty();
         // A truncated set would miss chunks, so the next call collects the set again.
         *remaining = (found.len() < TRACKED_CHUNKS_MAX).then_some(found);
-        Ok(is_done)
+        Ok(total)
+    }
+
+    /// Determines whether an erasure can remove any of the unreferenced chunks `ids`.
+    async fn classify(&self, ids: &[ChunkId]) -> Result<Remainder, Failure> {
+        if ids.is_empty() {
+            return Ok(Remainder::Nothing);
+        }
+        let now = self.clock.latest_time();
+        let mut held = self.chunks.garbage_in(ids.to_vec(), Duration::ZERO, now).await?;
+        self.retain_quarantined(&mut held).await?;
+        Ok(if held.len() < ids.len() {
+            Remainder::Removable
+        } else if held.iter().any(|chunk| chunk.may_be_listed) {
+            Remainder::PossiblyListed
+        } else {
+            Remainder::Quarantined
+        })
+    }
+
+    /// Keeps the quarantined chunks that do not belong to a current or recently failed upload.
+    async fn retain_quarantined(&self, garbage: &mut Vec<Garbage>) -> Result<(), Failure> {
+        let now = self.clock.latest_time();
+        garbage
+            .retain(|chunk| self.chunks.is_quarantined(chunk) && chunk.unused_since.plus(CHARGED_FOR) <= now);
+        if !garbage.is_empty() {
+            let ids: Vec<ChunkId> = garbage.iter().map(|chunk| chunk.id).collect();
+            let in_use = self.replicator.in_use_in_region(&ids).await?;
+            garbage.retain(|chunk| !in_use.contains(&chunk.id));
+        }
+        Ok(())
+    }
+
+    /// Returns the size of the chunks in `held` that do not count against their owner's budget.
+    async fn uncharged_bytes(&self, mut held: Vec<Garbage>) -> Result<u64, Failure> {
+        self.retain_quarantined(&mut held).await?;
+        let ids: Vec<ChunkId> = held.iter().map(|chunk| chunk.id).collect();
+        let infos = self.chunks.stored().describe(&ids).await?;
+        let sizes = infos.into_iter().flatten().map(|info| u64::from(info.size.len));
+        Ok(sizes.map(|size| size + limits::CHUNK_OVERHEAD_BYTES).sum())
     }
 
     /// Scans all chunks of `owner` once and removes the chunks that are unreferenced and not in
     /// use.
     async fn sweep(&self, owner: ChunkOwner, cause: Cause) -> Result<(), Failure> {
         let chunks = &self.chunks;
+        let mut uncharged_bytes = 0;
         let mut after = Some(ChunkId::lower_bound(owner));
         while after.is_some_and(|after| after.owner() == owner) {
             let now = self.clock.latest_time();
@@ -222,16 +276,19 @@ impl Sweeper {
                 Cause::LowSpace => UNREFERENCED_MIN.max(self.region.consumers.backup_delay(now)),
                 Cause::Budget | Cause::Erasure => UNREFERENCED_MIN,
             };
-            let (mut garbage, next) = chunks.garbage_of_owner(after, owner, grace, now).await?;
-            garbage.retain(|chunk| !chunk.may_be_listed);
-            if cause != Cause::Erasure {
-                chunks.retain_sweepable(&mut garbage).await?;
+            let (garbage, next) = chunks.garbage_of_owner(after, owner, grace, now).await?;
+            let (held, garbage): (Vec<Garbage>, Vec<Garbage>) = garbage
+                .into_iter()
+                .partition(|chunk| chunks.is_quarantined(chunk));
+            if !held.is_empty() {
+                uncharged_bytes += self.uncharged_bytes(held).await?;
             }
             if !garbage.is_empty() {
                 self.remove_if_unused(garbage, cause).await?;
             }
             after = next;
         }
+        chunks.sweeps.set_quarantined_bytes(owner, uncharged_bytes);
         Ok(())
     }
 
@@ -285,13 +342,14 @@ impl Sweeper {
     }
 }
 
-/// Frees the space of deleted objects while this node is low on space.
+/// Releases failed uploads, and frees the space of released chunks while this node is low on space.
 struct SpaceWorker(Arc<Sweeper>);
 
 impl Worker for SpaceWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        // Called for its side effect: stops protecting the chunks of writes that have settled.
-        self.0.replicator.local_chunks.chunks_in_doubt();
+        // This also stops protecting the chunks of writes that have settled.
+        let in_doubt = || self.0.replicator.local_chunks.chunks_in_doubt();
+        self.0.failed_uploads.release(&self.0.region, in_doubt).await;
         let started = Instant::now();
         if !self.0.region.is_low_on_space()
             || Box::pin(self.0.free_space(activity)).await.map_err(external)?

@@ -22,6 +22,7 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
 use crate::model::partitioning::partition_of;
 use crate::model::sse::{self, Segment};
+use crate::objects::failed_uploads::{FailedUploads, UploadGuard};
 use crate::objects::replicas::ChunkReplicas;
 use crate::objects::reservation::{Destination, Reservation, Reservations, UploadKind};
 use crate::ports::chunks::ChunkPin;
@@ -44,6 +45,7 @@ pub(crate) struct Stored {
     pub(crate) segment: Option<Segment>,
     _pins: Vec<ChunkPin>,
     _reservation: Option<Reservation>,
+    _guard: Option<Box<UploadGuard>>,
 }
 
 impl Stored {
@@ -54,6 +56,7 @@ impl Stored {
             segment: None,
             _pins: Vec::new(),
             _reservation: None,
+            _guard: None,
         }
     }
 }
@@ -84,11 +87,12 @@ pub(crate) struct Uploader {
     pub(crate) replicator: Arc<ChunkReplicator>,
     pub(crate) replicas: Arc<ChunkReplicas>,
     pub(crate) reservations: Reservations,
+    pub(crate) failed: Arc<FailedUploads>,
 }
 
 impl Uploader {
-    /// Stores a request body, passing its bytes to `on_data` in order. Dropping the future leaves
-    /// only unreferenced chunks behind.
+    /// Stores a request body, passing its bytes to `on_data` in order. Dropping the future releases
+    /// the stored chunks.
     ///
     /// The quota is checked against `declared_size` before the body is read. It is checked again
     /// whenever the body grows beyond the size already checked.
@@ -230,6 +234,7 @@ struct Upload<'a> {
     reservation: Reservation,
     extents: Vec<Extent>,
     pins: Vec<ChunkPin>,
+    guard: Box<UploadGuard>,
     /// In-flight chunk writes and their lengths, in the order of the object's data. These chunks
     /// follow the completed chunks in `extents`.
     in_flight: VecDeque<(u32, BoxFuture<'static, Result<ChunkId, RegionError>>)>,
@@ -238,11 +243,13 @@ struct Upload<'a> {
 impl<'a> Upload<'a> {
     fn new(uploader: &'a Uploader, to: &Destination<'_>, admission: &'a Admission) -> Self {
         let partition = partition_of(to.bucket, to.key, uploader.identity.partitions);
+        let holders = uploader.replicator.chunk_holders(partition);
         Self {
             uploader,
             admission,
             partition,
-            holders: uploader.replicator.chunk_holders(partition),
+            guard: Box::new(uploader.failed.track(holders.clone())),
+            holders,
             scope: uploader.reservations.scope(to),
             reservation: uploader.reservations.reservation(to.bucket),
             extents: Vec::new(),
@@ -322,6 +329,7 @@ impl<'a> Upload<'a> {
     fn pinned(&mut self, bytes: Bytes) -> Chunk {
         let chunk = Chunk::new(self.scope, bytes);
         self.pin(chunk.id());
+        self.guard.chunks.push(chunk.id());
         chunk
     }
 
@@ -353,12 +361,14 @@ impl<'a> Upload<'a> {
             Some(chunks) => ObjectBytes::Chunks(chunks),
             None => ObjectBytes::Manifests(self.manifests().await?),
         };
+        self.guard.on_complete(bytes.chunks());
         Ok(Stored {
             size,
             bytes,
             segment: None,
             _pins: self.pins,
             _reservation: Some(self.reservation),
+            _guard: Some(self.guard),
         })
     }
 

@@ -64,7 +64,7 @@ pub(super) async fn check_pack(orphans: &Orphans<'_>, pack: &Pack) -> Result<Ent
     if contents.is_empty() {
         return Ok(Entries::Unusable);
     }
-    if orphans.need(id, &unlocated).await?.missing.is_empty() {
+    if orphans.need(&unlocated).await?.missing.is_empty() {
         return Ok(Entries::Intact);
     }
     // Index entries must not move from intact packs to a lost pack.

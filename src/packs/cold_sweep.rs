@@ -14,7 +14,7 @@ use crate::model::errors::RegionError;
 use crate::model::limits;
 use crate::model::ownership::Tenure;
 use crate::model::pack::{Contents, Extent, Pack, PackId, PackState};
-use crate::model::quarantine::{HeldPack, UnknownKind};
+use crate::model::quarantine::{HeldPack, Remainder, UnknownKind};
 use crate::model::storage_class::Tier;
 use crate::packs::orphans::{Held, Need, Orphans};
 use crate::packs::region::{TIMEOUT, unavailable};
@@ -131,7 +131,7 @@ impl<'a> ColdSweep<'a> {
         }
         let kind = UnknownKind::ColdObjects;
         let contents = self.contents(kind, object).await?;
-        let need = orphans.need(object.id, &contents).await?;
+        let need = orphans.need(&contents).await?;
         if !need.missing.is_empty() {
             orphans.continue_catalog(object.catalog).await?;
             if self.is_in_current_directory(object).await? && !orphans.is_deleted(object.id).await? {
@@ -186,6 +186,7 @@ impl<'a> ColdSweep<'a> {
 
     async fn resolve_foreign(&mut self, object: Object) -> Result<(), RegionError> {
         self.foreign.add(object.id, 0);
+        *self.orphans.remainder.lock() = Remainder::Foreign(self.cold.catalog_directory(object.catalog));
         if self.directories == Directories::OfRegion {
             return Ok(());
         }
@@ -193,7 +194,7 @@ impl<'a> ColdSweep<'a> {
         let Ok(contents) = self.contents(UnknownKind::ForeignObjects, object).await else {
             return Ok(());
         };
-        let need = self.orphans.need(object.id, &contents).await?;
+        let need = self.orphans.need(&contents).await?;
         if need.missing.is_empty() {
             return Ok(());
         }

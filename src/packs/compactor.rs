@@ -2,10 +2,9 @@
 //! and deletes the packs that are no longer needed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::model::chunk::{ChunkId, ChunkOwner};
@@ -16,7 +15,7 @@ use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::ownership::Tenure;
 use crate::model::pack::{Contents, Extent, Pack, PackChange, PackId, PackState, Stripe};
-use crate::model::quarantine::{Amount, Release, UnknownKind};
+use crate::model::quarantine::{Amount, Release, Remainder, UnknownKind};
 use crate::model::storage_class::{Demand, Tier};
 use crate::model::storage_report::{Reclaimable, StorageReport, TierUsage, is_low_on_space};
 use crate::packs::catalog_repair::{Entries, check_pack};
@@ -49,6 +48,8 @@ struct Inspection {
     garbage: BTreeMap<ChunkId, Option<Duration>>,
     /// Owners of the chunks that no node uses, whether or not they are indexed.
     garbage_owners: BTreeSet<ChunkOwner>,
+    /// The chunks that are kept only because a lost manifest may list them.
+    possibly_listed: Vec<ChunkId>,
 }
 
 impl Inspection {
@@ -135,11 +136,11 @@ fn low_nodes(reports: &[(NodeId, Option<StorageReport>)]) -> BTreeSet<NodeId> {
 /// The progress of one erasure on this node.
 #[derive(Clone)]
 pub(crate) struct ErasureProgress {
-    /// Keeps the owners listed in [`Compactor::erasing`].
-    _owners: Arc<BTreeSet<ChunkOwner>>,
+    /// One of the packed chunks that are kept for a lost manifest.
+    possibly_listed: Option<ChunkId>,
     /// Packs that may contain erased chunks.
     packs: BTreeSet<PackId>,
-    /// Whether `packs` was truncated.
+    /// Whether the catalog must be scanned again, because `packs` was truncated or is outdated.
     has_more: bool,
     /// Number of adoptions on this node before `packs` was collected.
     adopted: u64,
@@ -150,8 +151,6 @@ pub(crate) struct ErasureProgress {
 #[derive(Clone)]
 pub(crate) struct Compactor {
     pub(super) writer: Arc<PackWriter>,
-    /// The owners of each erasure that is rewriting packs on this node.
-    pub(super) erasing: Arc<Mutex<Vec<Weak<BTreeSet<ChunkOwner>>>>>,
 }
 
 impl Compactor {
@@ -192,8 +191,15 @@ impl Compactor {
                 chunks: Vec::new(),
                 garbage: BTreeMap::new(),
                 garbage_owners: BTreeSet::new(),
+                possibly_listed: Vec::new(),
             };
-            for ((id, extent), Finding { demand, release }) in all.into_iter().zip(&mut findings) {
+            for ((id, extent), finding) in all.into_iter().zip(&mut findings) {
+                let Finding {
+                    demand,
+                    release,
+                    may_be_listed,
+                } = finding;
+                inspection.possibly_listed.extend(may_be_listed.then_some(id));
                 inspection
                     .garbage_owners
                     .extend((!is_live(&demand)).then(|| id.owner()));
@@ -511,66 +517,78 @@ impl Compactor {
         })
     }
 
-    /// Rewrites or deletes the packs that contain unreferenced chunks of `owners`. Returns `true`
-    /// once no such pack from before the first call remains, on this node or in the cold store.
+    /// Rewrites or deletes the packs that contain unreferenced chunks of `owners`. Nothing remains
+    /// once no such pack from before the first call exists, on this node or in the cold store.
     ///
     /// `progress` must start as `None`.
     pub(crate) async fn erase(
         &self,
         owners: &BTreeSet<ChunkOwner>,
         progress: &mut Option<ErasureProgress>,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<Remainder, RegionError> {
         let (writer, region) = (&self.writer, &self.writer.region);
         let state = match progress {
             Some(state) => state,
             None => progress.insert(self.find_erased(owners).await?),
         };
         let adopted = state.adopted;
-        let is_stalled = state.advanced_at.elapsed() >= TAKEOVER_DELAY;
-        let mut result = Ok(());
-        for id in state.packs.clone() {
-            let is_done = match region
-                .catalog(move |catalog| catalog.packs_if_complete(&[id]))
-                .await?
-                .as_deref()
-            {
-                Some([None]) => true,
-                Some([Some(pack)]) if is_stalled || region.is_custodian(id) => {
-                    // One damaged pack must not keep erased data in the remaining packs.
-                    Box::pin(self.erase_pack(pack.clone()))
-                        .await
-                        .unwrap_or_else(|error| {
-                            result = Err(error);
-                            false
-                        })
-                }
-                _ => false,
-            };
-            if is_done {
-                state.packs.remove(&id);
-                state.advanced_at = Instant::now();
+        let mut remainder = self.erase_tracked(state).await?;
+        if let Some(id) = state.possibly_listed {
+            let findings = survey::run(region, &[id], false).await?;
+            if findings.iter().any(|finding| finding.may_be_listed) {
+                remainder = remainder.max(Remainder::PossiblyListed);
             }
         }
-        result?;
-        if !state.packs.is_empty() || progress.take_if(|state| state.has_more).is_some() {
-            return Ok(false);
+        if remainder == Remainder::Removable
+            || (remainder == Remainder::Nothing && progress.take_if(|state| state.has_more).is_some())
+        {
+            return Ok(Remainder::Removable);
         }
         writer.reader.clear_cache();
         let swept = Box::pin(sweeper::erase(writer, owners)).await;
         if region.stats.sweeps.report().adopted != adopted {
             // An adopted pack may contain erased chunks.
             *progress = None;
-            return Ok(false);
+            return Ok(Remainder::Removable);
         }
-        swept.map(|()| true)
+        Ok(remainder.max(swept?))
+    }
+
+    async fn erase_tracked(&self, state: &mut ErasureProgress) -> Result<Remainder, RegionError> {
+        let region = &self.writer.region;
+        let is_stalled = state.advanced_at.elapsed() >= TAKEOVER_DELAY;
+        let mut total = Remainder::Nothing;
+        let mut result = Ok(());
+        for id in state.packs.clone() {
+            let listed = region
+                .catalog(move |catalog| catalog.packs_if_complete(&[id]))
+                .await?;
+            let erased = match listed.as_deref() {
+                Some([None]) => Ok(Remainder::Nothing),
+                Some([Some(pack)]) if is_stalled || region.is_custodian(id) => {
+                    Box::pin(self.erase_pack(pack.clone())).await
+                }
+                _ => Ok(Remainder::Removable),
+            };
+            match erased {
+                Ok(Remainder::Nothing) => {
+                    state.packs.remove(&id);
+                    state.advanced_at = Instant::now();
+                }
+                Ok(remainder) => total = total.max(remainder),
+                // One damaged pack must not keep erased data in the remaining packs.
+                Err(error) => result = Err(error),
+            }
+        }
+        // Another erasure can move the chunks while this erasure waits.
+        state.has_more |= total == Remainder::Quarantined;
+        result.map(|()| total)
     }
 
     async fn find_erased(&self, owners: &BTreeSet<ChunkOwner>) -> Result<ErasureProgress, RegionError> {
         let (region, mut found, mut after) = (&self.writer.region, BTreeSet::new(), None);
         let adopted = region.stats.sweeps.report().adopted;
-        let listed = Arc::new(owners.clone());
-        self.erasing.lock().retain(|owners| owners.strong_count() > 0);
-        self.erasing.lock().push(Arc::downgrade(&listed));
+        let mut possibly_listed = None;
         *self.writer.generation.lock().await += 1;
         region.catch_up().await?;
         while found.len() < limits::PACK_QUEUE_MAX
@@ -579,31 +597,35 @@ impl Compactor {
             for pack in &packs {
                 self.abort_if_abandoned(pack).await?;
             }
-            let inspections = self.inspect(packs).await?.into_iter();
-            found.extend(
-                inspections
-                    .filter(|found| !found.garbage_owners.is_disjoint(owners))
-                    .map(|found| found.pack.id),
-            );
+            for inspection in self.inspect(packs).await? {
+                if !inspection.garbage_owners.is_disjoint(owners) {
+                    found.insert(inspection.pack.id);
+                }
+                let kept = inspection
+                    .possibly_listed
+                    .iter()
+                    .find(|id| owners.contains(&id.owner()));
+                possibly_listed = possibly_listed.or(kept.copied());
+            }
         }
         Ok(ErasureProgress {
-            _owners: listed,
-            has_more: found.len() >= limits::PACK_QUEUE_MAX,
+            possibly_listed,
+            has_more: found.len() >= limits::PACK_QUEUE_MAX || possibly_listed.is_some(),
             packs: found,
             adopted,
             advanced_at: Instant::now(),
         })
     }
 
-    /// Moves the live chunks out of a pack and deletes it. Returns whether the pack is gone.
-    async fn erase_pack(&self, pack: Pack) -> Result<bool, RegionError> {
+    /// Moves the live chunks out of a pack and deletes the pack, unless it has unknown chunks.
+    async fn erase_pack(&self, mut pack: Pack) -> Result<Remainder, RegionError> {
         let mut queue = self.writer.new_queue().await;
         for inspection in self.inspect(vec![pack.clone()]).await? {
             self.queue_moves(&inspection, true, &mut queue);
             // The garbage of other owners keeps its grace period, because a backup may need it.
-            let erasing: Vec<_> = self.erasing.lock().iter().filter_map(Weak::upgrade).collect();
+            let sweeps = &self.writer.region.chunks.sweeps;
             for (id, extent, demand) in &inspection.chunks {
-                if !is_live(demand) && !erasing.iter().any(|owners| owners.contains(&id.owner())) {
+                if !is_live(demand) && !sweeps.is_erased(id.owner()) {
                     let (source, len) = (Some(pack.id), extent.len);
                     let tier = self.writer.effective_tier(pack.tier);
                     self.writer
@@ -619,13 +641,25 @@ impl Compactor {
             Box::pin(self.writer.write_beside(&pack, &chunks, &queue)).await?;
         }
         self.writer.flush(&mut queue).await?;
-        match pack.is_active() {
-            false => self.delete(&pack).await,
-            true => match self.writer.region.retire(&pack, false).await? {
-                Some(retired) => self.delete(&retired).await,
-                None => Ok(false),
-            },
+        if pack.is_active() {
+            let Some(retired) = self.writer.region.retire(&pack, false).await? else {
+                return Ok(Remainder::Removable);
+            };
+            pack = retired;
         }
+        for inspection in self.inspect(vec![pack.clone()]).await? {
+            let garbage: Vec<ChunkId> = inspection.garbage.into_keys().collect();
+            let orphans = Orphans::new(&self.writer, None);
+            if orphans.holds_retired(pack.id, &garbage).await? {
+                return Ok(Remainder::Quarantined);
+            }
+        }
+        let is_deleted = self.delete(&pack).await?;
+        Ok(if is_deleted {
+            Remainder::Nothing
+        } else {
+            Remainder::Removable
+        })
     }
 }
 

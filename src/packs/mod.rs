@@ -82,10 +82,7 @@ pub(crate) fn start(
     let schedule = Schedule::every(region.options.pack_interval);
     let writer = Arc::new(PackWriter::new(Arc::clone(reader), quotas, entropy));
     let packer = packer::Packer(Arc::clone(&writer));
-    let compactor = Compactor {
-        writer,
-        erasing: Arc::default(),
-    };
+    let compactor = Compactor { writer };
     let (compacting, repairer) = (compactor.clone(), repairer::Repairer(Arc::clone(reader)));
     supervisor.spawn_worker(Spec::new("packer"), schedule, move || packer.clone());
     supervisor.spawn_worker(Spec::new("compactor"), schedule, move || compacting.clone());

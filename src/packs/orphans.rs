@@ -3,18 +3,19 @@
 //!
 //! Data that a row needs is adopted, even if it has a deletion record, because the pack that
 //! replaced it may have been lost with a restored disk. Other data is deleted only if it has a
-//! deletion record, its quarantine is over, or an erasure covers it.
+//! deletion record, its quarantine is over, or an erasure finds no unknown chunk in it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::model::chunk::{Chunk, ChunkId, ChunkOwner};
 use crate::model::errors::RegionError;
 use crate::model::limits;
 use crate::model::pack::{Contents, Pack, PackChange, PackId, ShardState};
-use crate::model::quarantine::{Amount, UnknownKind};
+use crate::model::quarantine::{Amount, Remainder, UnknownKind};
 use crate::model::storage_class::Tier;
 use crate::packs::reader::PackReader;
 use crate::packs::region::PackRegion;
@@ -32,6 +33,8 @@ pub(super) struct Need {
     pub(super) packed: BTreeSet<ChunkId>,
     /// Owners of the unreferenced chunks.
     garbage_owners: BTreeSet<ChunkOwner>,
+    /// Whether an unreferenced chunk has neither a release record nor a listed pack.
+    has_unknown: bool,
 }
 
 /// The data that one scan has left in quarantine.
@@ -65,6 +68,8 @@ pub(super) struct Orphans<'a> {
     writer: &'a PackWriter,
     /// The owners whose unreferenced chunks an erasure must remove.
     erased: Option<&'a BTreeSet<ChunkOwner>>,
+    /// The data that this scan has kept, although it may contain erased chunks.
+    pub(super) remainder: Mutex<Remainder>,
     /// The result of [`Self::is_all_data_listed`] for this scan.
     is_all_listed: OnceCell<bool>,
 }
@@ -77,6 +82,7 @@ impl<'a> Orphans<'a> {
             quarantine: &writer.region.chunks.quarantine,
             writer,
             erased,
+            remainder: Mutex::default(),
             is_all_listed: OnceCell::new(),
         }
     }
@@ -123,9 +129,8 @@ impl<'a> Orphans<'a> {
     }
 
     /// Queries the reachable nodes. Rows on other nodes may need further chunks.
-    pub(super) async fn need(&self, pack: PackId, contents: &Contents) -> Result<Need, RegionError> {
+    pub(super) async fn need(&self, contents: &Contents) -> Result<Need, RegionError> {
         let mut need = Need::default();
-        let mut unknown = Vec::new();
         for page in contents.chunks(limits::CHUNK_PAGE_MAX) {
             let ids: Vec<ChunkId> = page.iter().map(|(id, _)| *id).collect();
             let evidence = self.region.evidence(&ids).await?;
@@ -136,20 +141,11 @@ impl<'a> Orphans<'a> {
                 }
                 if !evidence.is_referenced {
                     need.garbage_owners.insert(id.owner());
-                    unknown.extend((!is_packed && !evidence.is_released).then_some(id));
+                    need.has_unknown |= !is_packed && !evidence.is_released;
                 } else if !is_packed && !evidence.has_replica {
                     need.missing.insert(id);
                 }
             }
-        }
-        // An erasure must not delete the unknown chunks of other owners. Once the pack is adopted,
-        // the compactor separates them.
-        if let Some(owners) = self.erased
-            && !need.garbage_owners.is_disjoint(owners)
-            && !self.is_deleted(pack).await?
-        {
-            unknown.retain(|id| !owners.contains(&id.owner()));
-            need.missing.extend(unknown);
         }
         Ok(need)
     }
@@ -249,11 +245,15 @@ impl<'a> Orphans<'a> {
         let is_erased = self
             .erased
             .is_some_and(|owners| contents.is_none_or(|(_, need)| !need.garbage_owners.is_disjoint(owners)));
+        let is_released = is_erased && contents.is_some_and(|(_, need)| !need.has_unknown);
         if !is_deleted
-            && !is_erased
+            && !is_released
             && !self.quarantine.hold(kind, id).await?
             && !Box::pin(self.is_duplicate(contents)).await?
         {
+            if is_erased {
+                *self.remainder.lock() = Remainder::Quarantined;
+            }
             return Ok(false);
         }
         let is_needed = match contents {
@@ -261,7 +261,7 @@ impl<'a> Orphans<'a> {
                 // Fails unless the reachable nodes have the latest rows of all partitions.
                 let ids: Vec<ChunkId> = contents.iter().map(|(id, _)| *id).collect();
                 let demands = self.region.survey(&ids, true).await?;
-                let need = self.need(id, contents).await?;
+                let need = self.need(contents).await?;
                 let mut demands = ids.iter().zip(demands);
                 demands.any(|(id, demand)| demand.needs_pack && !need.packed.contains(id))
             }

@@ -213,6 +213,10 @@ impl PackRegion {
             PackRequest::Evidence(ids) => {
                 encode_response(&self.chunks.evidence(ids).await.map_err(unavailable))
             }
+            PackRequest::ReleaseUpload { chunks, age_ms } => {
+                let released = self.chunks.release_unknown(chunks, Duration::from_millis(age_ms));
+                encode_response(&released.await.map_err(unavailable))
+            }
             PackRequest::Quarantine(action) => {
                 encode_response(&Ok::<_, RegionError>(self.quarantine_locally(action)))
             }
@@ -445,8 +449,29 @@ impl PackRegion {
         Ok(())
     }
 
+    /// Releases the chunks of a failed upload on `node`. Returns `false` if the call must be repeated.
+    pub(crate) async fn release_upload(&self, node: NodeId, chunks: &[ChunkId], age: Duration) -> bool {
+        if !self.reachable().contains(&node) {
+            return false;
+        }
+        if !self.is_upgraded(node) {
+            // Atoll 1.0 has no quarantine.
+            return true;
+        }
+        for page in chunks.chunks(limits::CHUNK_PAGE_MAX) {
+            let request = PackRequest::ReleaseUpload {
+                chunks: page.to_vec(),
+                age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+            };
+            if self.call::<()>(node, request).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Returns the evidence of all reachable nodes for up to [`limits::CHUNK_PAGE_MAX`] chunks.
-    pub(super) async fn evidence(&self, ids: &[ChunkId]) -> Result<Vec<Evidence>, RegionError> {
+    pub(crate) async fn evidence(&self, ids: &[ChunkId]) -> Result<Vec<Evidence>, RegionError> {
         let mut combined = vec![Evidence::default(); ids.len()];
         let calls = self
             .reachable()

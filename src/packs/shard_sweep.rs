@@ -155,7 +155,7 @@ impl<'a> ShardSweep<'a> {
         let description = shards.description(id).await.map_err(unavailable)?;
         let mut need = Need::default();
         if let Some(description) = &description {
-            need = orphans.need(id.pack, &description.contents).await?;
+            need = orphans.need(&description.contents).await?;
             if !need.missing.is_empty() && Box::pin(self.recover(id.pack, description, &need)).await? {
                 return Ok(());
             }

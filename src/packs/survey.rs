@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::model::chunk::ChunkId;
+use crate::model::chunk::{ChunkId, ChunkOwner};
 use crate::model::errors::RegionError;
 use crate::model::ids::NodeId;
 use crate::model::limits;
@@ -23,6 +23,22 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 pub(super) struct Finding {
     pub(super) demand: Demand,
     pub(super) release: Option<Release>,
+    /// Whether the chunk is kept only because a lost manifest may list it.
+    pub(super) may_be_listed: bool,
+}
+
+impl Finding {
+    fn keep_if_possibly_listed(
+        &mut self,
+        owner: ChunkOwner,
+        lost: &BTreeSet<ChunkOwner>,
+        quarantined: &BTreeSet<ChunkOwner>,
+    ) {
+        let is_deleted = self.release.is_some_and(|release| release.is_deleted);
+        let kept_owners = if is_deleted { quarantined } else { lost };
+        self.may_be_listed = !self.demand.is_referenced() && kept_owners.contains(&owner);
+        self.demand.needs_pack |= self.may_be_listed;
+    }
 }
 
 /// Returns one finding per chunk. A chunk that a lost manifest may list needs its pack.
@@ -53,6 +69,7 @@ async fn run_page(
     let mut unsettled = PartitionSet::all(region.identity.partitions);
     let mut incomplete = unsettled;
     let mut lost_owners = BTreeSet::new();
+    let mut quarantined_owners = BTreeSet::new();
     loop {
         let calls = region
             .reachable()
@@ -62,15 +79,10 @@ async fn run_page(
             if response.survey.demands.len() != ids.len() || response.releases.len() != ids.len() {
                 return Err(RegionError::unexpected());
             }
-            // An unreachable member may have a manifest that all other nodes are missing.
-            let settled = if region.reaches_all_members() {
-                response.settled
-            } else {
-                response.survey.complete
-            };
-            unsettled = unsettled.difference(&settled);
+            unsettled = unsettled.difference(&response.settled);
             incomplete = incomplete.difference(&response.survey.complete);
             lost_owners.extend(response.lost_owners);
+            quarantined_owners.extend(response.quarantined_owners);
             for ((finding, demand), release) in findings
                 .iter_mut()
                 .zip(response.survey.demands)
@@ -95,9 +107,11 @@ async fn run_page(
         }
         sleep(RETRY_DELAY).await;
     }
-    for (id, Finding { demand, release }) in ids.iter().zip(&mut findings) {
-        let is_explained = demand.is_referenced() || release.is_some_and(|release| release.is_deleted);
-        demand.needs_pack |= !is_explained && !incomplete.is_empty() && lost_owners.contains(&id.owner());
+    if !incomplete.is_empty() {
+        quarantined_owners.retain(|owner| !region.chunks.sweeps.is_erased(*owner));
+        for (id, finding) in ids.iter().zip(&mut findings) {
+            finding.keep_if_possibly_listed(id.owner(), &lost_owners, &quarantined_owners);
+        }
     }
     Ok(findings)
 }
@@ -108,7 +122,7 @@ async fn query(
     chunks: Vec<ChunkId>,
     is_linearizable: bool,
 ) -> Result<ReleaseSurvey, RegionError> {
-    if region.describes_packs() || region.raft.is_none() {
+    if region.is_upgraded(node) {
         return region
             .call(
                 node,
@@ -133,6 +147,7 @@ async fn query(
         settled: survey.complete,
         survey,
         lost_owners: BTreeSet::new(),
+        quarantined_owners: BTreeSet::new(),
         releases,
     })
 }
@@ -189,6 +204,7 @@ pub(super) async fn respond(
         survey: Survey { complete, demands },
         settled: unchanged.difference(&missing.in_transit),
         lost_owners: missing.lost_owners,
+        quarantined_owners: missing.quarantined_owners,
         releases,
     })
 }

@@ -11,7 +11,7 @@ use crate::model::errors::RegionError;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::pack::{Pack, PackState, ShardId};
 use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::model::quarantine::{Amount, UnknownKind};
+use crate::model::quarantine::{Amount, Remainder, UnknownKind};
 use crate::model::storage_class::{COLD_AFTER_DAYS, Tier};
 use crate::packs::cold_sweep::{ColdSweep, Directories};
 use crate::packs::orphans::Orphans;
@@ -66,13 +66,17 @@ pub(super) async fn list_shards(
     read.await
 }
 
-/// Deletes the unlisted data that may contain unreferenced chunks of `owners`.
-pub(super) async fn erase(writer: &PackWriter, owners: &BTreeSet<ChunkOwner>) -> Result<(), RegionError> {
+/// Deletes the unlisted data that contains released chunks of `owners` and no unknown chunks.
+pub(super) async fn erase(
+    writer: &PackWriter,
+    owners: &BTreeSet<ChunkOwner>,
+) -> Result<Remainder, RegionError> {
     let orphans = Orphans::new(writer, Some(owners));
     ShardSweep::run(&orphans).await?;
     ColdSweep::run(&orphans, Directories::OfRegion, &mut None).await?;
     // The markers contain the hashes of the erased chunks.
-    writer.region.chunks.purge_markers().await.map_err(unavailable)
+    writer.region.chunks.purge_markers().await.map_err(unavailable)?;
+    Ok(orphans.remainder.into_inner())
 }
 
 fn start_scan(region: &PackRegion, sweep: Sweep) -> Ticket {
@@ -91,7 +95,7 @@ fn finish_scan(region: &PackRegion, ticket: &Ticket, result: Result<(), RegionEr
         .stats
         .sweeps
         .finish(ticket, region.chunks.quarantine.amounts(), error);
-    // Every interrupted upload leaves chunks, so chunks alone are not worth a notice.
+    // Every crash during an upload leaves chunks, so chunks alone are not worth a notice.
     let mut held = region.chunks.quarantine.amounts().into_iter();
     let has_packs = held.any(|(kind, amount)| kind != UnknownKind::Chunks && amount.count > 0);
     let notice = has_packs.then(|| Condition {

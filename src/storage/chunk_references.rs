@@ -70,8 +70,8 @@ pub(super) struct ReferenceStatus {
     pub(super) held_since: Option<Uptime>,
 }
 
-/// Prefix of the marker that the removal of an upload part leaves. The chunk may live on in the
-/// completed object.
+/// Prefix of the marker that a failed upload or the removal of an upload part leaves. The chunk may
+/// live on in a completed object.
 pub(super) const PART_MARKER: &[u8] = &[0xff];
 
 impl ReferenceStatus {
@@ -131,11 +131,15 @@ impl ReferenceStatus {
                 Family::References,
                 &reference_key(manifest, Referrer::Unreferenced),
             )?;
-            if let Some(marker) = marker {
-                let undated = (marker.len() <= PART_MARKER.len()).then_some(WallTime::from_micros(u64::MAX));
-                let released_at = status.add_release(&marker).or(undated);
-                status.listed_until = status.listed_until.max(released_at.unwrap_or_default());
-            }
+            let Some(marker) = marker.filter(|marker| decode_held_chunk(marker).is_err()) else {
+                // The manifest's row may return, even if another object has released the chunk.
+                status.is_released = false;
+                status.is_deleted = false;
+                break;
+            };
+            let undated = (marker.len() <= PART_MARKER.len()).then_some(WallTime::from_micros(u64::MAX));
+            let released_at = status.add_release(&marker).or(undated);
+            status.listed_until = status.listed_until.max(released_at.unwrap_or_default());
         }
         Ok(status)
     }

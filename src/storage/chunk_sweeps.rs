@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -39,6 +40,10 @@ pub struct ChunkSweeps {
     /// Number of chunks that sweeps have removed.
     pub removed: Counter,
     is_erasing: AtomicBool,
+    /// The owners of each erasure that is removing chunks on this node.
+    erased: Mutex<Vec<Weak<BTreeSet<ChunkOwner>>>>,
+    /// The size of each owner's quarantined chunks, as of the latest sweep.
+    quarantined: Mutex<BTreeMap<ChunkOwner, u64>>,
 }
 
 impl ChunkSweeps {
@@ -49,6 +54,29 @@ impl ChunkSweeps {
 
     pub fn set_erasing(&self, is_erasing: bool) {
         self.is_erasing.store(is_erasing, Ordering::Relaxed);
+    }
+
+    /// Records that an erasure removes the deleted chunks of `owners`, until `owners` is dropped.
+    pub fn add_erased(&self, owners: &Arc<BTreeSet<ChunkOwner>>) {
+        let mut erased = self.erased.lock();
+        erased.retain(|owners| owners.strong_count() > 0);
+        erased.push(Arc::downgrade(owners));
+    }
+
+    pub fn is_erased(&self, owner: ChunkOwner) -> bool {
+        self.erased
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .any(|owners| owners.contains(&owner))
+    }
+
+    pub fn quarantined_bytes(&self, owner: ChunkOwner) -> u64 {
+        self.quarantined.lock().get(&owner).copied().unwrap_or(0)
+    }
+
+    pub fn set_quarantined_bytes(&self, owner: ChunkOwner, bytes: u64) {
+        self.quarantined.lock().insert(owner, bytes);
     }
 
     /// Requests a check of a chunk owner's disk usage. A sweep runs if the usage exceeds the sweep

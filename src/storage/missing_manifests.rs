@@ -1,16 +1,17 @@
 //! Distinguishes lost manifests from manifests that are in transit (decision 0100).
 //!
 //! The chunks that a missing manifest lists appear unreferenced. Maintenance waits for a manifest in
-//! transit. It continues without a lost manifest, and keeps each chunk of the same owner unless an
-//! object version with that chunk was deleted.
+//! transit. It continues without a lost manifest, and keeps the unknown chunks of the same owner. The
+//! owner's deleted chunks may be shared, and are kept for one quarantine period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::model::chunk::{ChunkId, ChunkOwner};
 use crate::model::partition_set::PartitionSet;
-use crate::model::tick::Tick;
+use crate::model::quarantine::Uptime;
 use crate::storage::chunk_demand::Unexpanded;
+use crate::storage::quarantine::Quarantine;
 
 /// Time after which a missing manifest counts as lost. Allows for several attempts to fetch it.
 const TRANSIT_MAX: Duration = Duration::from_secs(20);
@@ -24,14 +25,17 @@ pub struct MissingManifests {
     pub in_transit: PartitionSet,
     /// The subset of `owners` with a lost manifest.
     pub lost_owners: BTreeSet<ChunkOwner>,
+    /// The subset of `lost_owners` whose deleted chunks are still kept.
+    pub quarantined_owners: BTreeSet<ChunkOwner>,
 }
 
 /// The time at which each missing manifest was first observed.
 #[derive(Default)]
-pub(super) struct ManifestAges(BTreeMap<ChunkId, Tick>);
+pub(super) struct ManifestAges(BTreeMap<ChunkId, Uptime>);
 
 impl ManifestAges {
-    pub(super) fn observe(&mut self, unexpanded: Unexpanded, now: Tick) -> MissingManifests {
+    pub(super) fn observe(&mut self, unexpanded: Unexpanded, quarantine: &Quarantine) -> MissingManifests {
+        let now = quarantine.now();
         let previous = std::mem::take(&mut self.0);
         let mut missing = MissingManifests::default();
         for (manifest, partition) in unexpanded {
@@ -39,10 +43,14 @@ impl ManifestAges {
             self.0.insert(manifest, since);
             missing.partitions.insert(partition);
             missing.owners.insert(manifest.owner());
-            if now.duration_since(since) < TRANSIT_MAX {
+            let lost_at = since.plus(TRANSIT_MAX);
+            if now < lost_at {
                 missing.in_transit.insert(partition);
             } else {
                 missing.lost_owners.insert(manifest.owner());
+                if !quarantine.has_expired(lost_at) {
+                    missing.quarantined_owners.insert(manifest.owner());
+                }
             }
         }
         missing

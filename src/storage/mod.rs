@@ -7,6 +7,7 @@
 //! [`verify_chunks`](fn@verify_chunks), which track chunk references.
 
 pub mod chunk_demand;
+mod chunk_markers;
 mod chunk_references;
 pub mod chunk_sweeps;
 mod chunks;
@@ -51,6 +52,7 @@ pub(crate) mod rocks_test_kit;
 #[cfg(test)]
 mod stopping_store;
 
+pub use chunk_markers::Garbage;
 pub(crate) use chunk_references::{needed_after, rows_needing};
 pub use chunks::FileChunks;
 #[cfg(any(test, feature = "testing"))]
@@ -73,7 +75,7 @@ pub use identity::{
 pub(crate) use identity::{decode as decode_identity, encode as encode_identity};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::{FailedWrite, MemoryStore};
-pub use node_chunks::{Garbage, NodeChunks};
+pub use node_chunks::NodeChunks;
 pub use quarantine::Quarantine;
 pub use rocks::{EngineStats, RocksStore};
 pub use rocks_encryption::is_encrypted;

@@ -23,13 +23,14 @@ use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::missing_chunks::MissingChunks;
 use crate::model::object::ChunkId;
-use crate::model::quarantine::{Evidence, HeldChunk, Release, Uptime};
+use crate::model::quarantine::{Evidence, Release};
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
 use crate::ports::clock::Clock;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet, commit};
 use crate::storage::chunk_demand::{DemandReader, is_expanded, unexpanded_manifests};
+use crate::storage::chunk_markers::{Change, Garbage, GarbageScan, marker, read_releases, release_unknown};
 use crate::storage::chunk_references::{
-    ReferenceStatus, Referrers, manifest_references, needed_by, reference_key, referenced_after,
+    PART_MARKER, ReferenceStatus, Referrers, manifest_references, needed_by, reference_key, referenced_after,
 };
 use crate::storage::chunk_sweeps::ChunkSweeps;
 use crate::storage::database::Database;
@@ -40,76 +41,10 @@ use crate::storage::partition::ReadError;
 use crate::storage::quarantine::Quarantine;
 use crate::wire::keys::references::Referrer;
 use crate::wire::manifest;
-use crate::wire::values::encode_held_chunk;
 
 /// Maximum number of index changes per write set. Sets this small are accepted even on a full disk
 /// ([`WriteSet::is_trim`]).
 const CHANGES_PER_WRITE: usize = 128;
-/// An index key and its new value. `None` deletes the key.
-type Change = (Vec<u8>, Option<Vec<u8>>);
-
-/// A candidate for garbage collection: no row on this node has needed the chunk for the whole grace
-/// period. The chunk is still kept if it is pinned, was put recently or is listed in a manifest.
-#[derive(Debug)]
-pub struct Garbage {
-    pub id: ChunkId,
-    is_manifest: bool,
-    /// Start of the quarantine, if no committed change has released the chunk.
-    held_since: Option<Uptime>,
-    /// Whether the chunk may be listed in a manifest that is missing on this node.
-    pub may_be_listed: bool,
-}
-
-/// The result of checking a page of chunks against the reference index.
-#[derive(Default)]
-struct GarbageScan {
-    /// Updates to apply to the index.
-    changes: Vec<Change>,
-    garbage: Vec<Garbage>,
-}
-
-impl GarbageScan {
-    fn run(
-        store: &dyn Store,
-        chunks: Vec<ChunkId>,
-        grace: Duration,
-        now: WallTime,
-        uptime: Uptime,
-    ) -> Result<Self, StoreError> {
-        let mut scan = Self::default();
-        for chunk in chunks {
-            let status = ReferenceStatus::read(store, &chunk)?;
-            let unused_marker = |value| (reference_key(chunk, Referrer::Unreferenced), value);
-            if status.has_owner {
-                if status.is_released || status.unused_since.is_some() {
-                    scan.changes.push(unused_marker(None));
-                }
-                continue;
-            }
-            let unused_since = status.plausible_since(now).unwrap_or(now);
-            let is_new = status.plausible_since(now).is_none();
-            if status.is_released && (is_new || status.held_since.is_some()) {
-                scan.changes
-                    .push(unused_marker(Some(status.release_marker(unused_since))));
-            } else if is_new {
-                let held = HeldChunk {
-                    since: uptime,
-                    unused_since,
-                };
-                scan.changes.push(unused_marker(Some(encode_held_chunk(held))));
-            }
-            if status.is_unused_for(grace, now) {
-                scan.garbage.push(Garbage {
-                    id: chunk,
-                    is_manifest: status.is_manifest,
-                    held_since: status.held_since.filter(|_| !status.is_released),
-                    may_be_listed: !status.is_deleted,
-                });
-            }
-        }
-        Ok(scan)
-    }
-}
 
 /// A node's chunks and their reference index. All puts and removals must go through this type.
 pub struct NodeChunks {
@@ -312,7 +247,7 @@ impl NodeChunks {
             // An obsolete marker is harmless, and the next call tries again.
             let _ = self.write(set, Durability::Deferred).await;
         }
-        Ok(self.manifest_ages.lock().observe(unexpanded, self.clock.tick()))
+        Ok(self.manifest_ages.lock().observe(unexpanded, &self.quarantine))
     }
 
     /// Returns the release record of each chunk that has one and is unreferenced on this node.
@@ -325,31 +260,7 @@ impl NodeChunks {
         ids: Vec<ChunkId>,
         now: WallTime,
     ) -> Result<Vec<Option<Release>>, ChunkError> {
-        let read = move |store: &dyn Store| {
-            let mut changes = Vec::new();
-            let mut releases = Vec::new();
-            for id in ids {
-                let status = ReferenceStatus::read(store, &id)?;
-                let is_released = status.is_released && !status.has_owner;
-                let since = status
-                    .plausible_since(now)
-                    .filter(|_| status.held_since.is_none());
-                if is_released && since.is_none() {
-                    changes.push((
-                        reference_key(id, Referrer::Unreferenced),
-                        Some(status.release_marker(now)),
-                    ));
-                } else if status.has_owner && status.unused_since.is_some() {
-                    changes.push((reference_key(id, Referrer::Unreferenced), None));
-                }
-                let age_ms = now.millis_since(since.unwrap_or(now).max(status.listed_until));
-                releases.push(is_released.then_some(Release {
-                    age_ms,
-                    is_deleted: status.is_deleted,
-                }));
-            }
-            Ok((changes, releases))
-        };
+        let read = move |store: &dyn Store| read_releases(store, ids, now);
         let (changes, releases) = self.read_index(read).await?;
         self.apply_changes(changes).await?;
         Ok(releases)
@@ -489,7 +400,8 @@ impl NodeChunks {
         grace: Duration,
         now: WallTime,
     ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
-        self.garbage_in(self.chunks.list(after).await?, grace, now).await
+        let page = self.chunks.list(after).await?;
+        Ok((self.garbage_in(page.ids, grace, now).await?, page.next))
     }
 
     #[must_use]
@@ -500,23 +412,25 @@ impl NodeChunks {
                 .is_some_and(|since| !self.quarantine.has_expired(since))
     }
 
-    /// Removes the quarantined chunks from `garbage`, except for those that were put since the
-    /// engine started. Those belong to failed uploads, because a restore requires a restart.
+    /// Releases the chunks among `ids` that have been unknown for at most `age`. The caller must have
+    /// evidence that their upload failed or that their object was deleted.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
-    pub async fn retain_sweepable(&self, garbage: &mut Vec<Garbage>) -> Result<(), ChunkError> {
-        if !garbage.iter().any(|chunk| self.is_quarantined(chunk)) {
-            return Ok(());
-        }
-        let ids: Vec<ChunkId> = garbage.iter().map(|chunk| chunk.id).collect();
-        let mut infos = self.chunks.describe(&ids).await?.into_iter();
-        let running_for = self.quarantine.running_for();
-        garbage.retain(|chunk| {
-            let is_recent = infos.next().flatten().is_some_and(|info| info.age <= running_for);
-            (is_recent && !chunk.may_be_listed) || !self.is_quarantined(chunk)
-        });
-        Ok(())
+    pub async fn release_unknown(&self, ids: Vec<ChunkId>, age: Duration) -> Result<(), ChunkError> {
+        let uptime = self.quarantine.now();
+        let read = move |store: &dyn Store| release_unknown(store, ids, age, uptime);
+        Ok(self.apply_changes(self.read_index(read).await?).await?)
+    }
+
+    /// Returns the size of the chunks that count against an owner's chunk budget. Quarantined chunks
+    /// do not count, because the owner cannot remove them.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub fn charged_bytes(&self, owner: ChunkOwner) -> Result<u64, ChunkError> {
+        let stored = self.chunks.owner_bytes(owner)?;
+        Ok(stored.saturating_sub(self.sweeps.quarantined_bytes(owner)))
     }
 
     /// Returns this node's evidence for each chunk.
@@ -570,7 +484,7 @@ impl NodeChunks {
             for (chunk, info) in chunks.into_iter().zip(infos) {
                 let is_gone = info.is_none() && !is_packed(store, &chunk)?;
                 if is_gone || ReferenceStatus::read(store, &chunk)?.has_owner {
-                    changes.push((reference_key(chunk, Referrer::Unreferenced), None));
+                    changes.push(marker(chunk, None));
                 }
             }
             Ok(changes)
@@ -584,8 +498,10 @@ impl NodeChunks {
             let mut changes = Vec::new();
             for chunk in listed {
                 let status = ReferenceStatus::read(store, &chunk)?;
-                if status.is_released && status.unused_since.is_none() && is_packed(store, &chunk)? {
-                    changes.push((reference_key(chunk, Referrer::Unreferenced), Some(Vec::new())));
+                let is_recorded = status.unused_since.is_some() && status.held_since.is_none();
+                if status.is_released && !is_recorded && is_packed(store, &chunk)? {
+                    let value = if status.is_deleted { &[][..] } else { PART_MARKER };
+                    changes.push(marker(chunk, Some(value.to_vec())));
                 }
             }
             Ok(changes)
@@ -606,29 +522,38 @@ impl NodeChunks {
     ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
         let mut page = self.chunks.list(after).await?;
         page.ids.retain(|id| id.owner() == owner);
-        self.garbage_in(page, grace, now).await
+        Ok((self.garbage_in(page.ids, grace, now).await?, page.next))
     }
 
-    async fn garbage_in(
+    /// Returns the chunks among `ids` that an earlier scan found unreferenced at least `grace` ago.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn garbage_in(
         &self,
-        ChunkPage { ids, next }: ChunkPage,
+        ids: Vec<ChunkId>,
         grace: Duration,
         now: WallTime,
-    ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
+    ) -> Result<Vec<Garbage>, ChunkError> {
         let uptime = self.quarantine.now();
         let read = move |store: &dyn Store| GarbageScan::run(store, ids, grace, now, uptime);
         let GarbageScan { changes, mut garbage } = self.read_index(read).await?;
-        if garbage.iter().any(|chunk| chunk.may_be_listed) {
-            let owners = self.missing_manifests().await?.owners;
+        if !garbage.is_empty() || !changes.is_empty() {
+            let missing = self.missing_manifests().await?;
             for chunk in &mut garbage {
-                chunk.may_be_listed &= owners.contains(&chunk.id.owner());
+                let owner = chunk.id.owner();
+                chunk.may_be_listed = if chunk.is_deleted {
+                    missing.quarantined_owners.contains(&owner) && !self.sweeps.is_erased(owner)
+                } else {
+                    missing.owners.contains(&owner)
+                };
             }
         }
         if !changes.is_empty() {
             self.quarantine.save_uptime().await;
         }
         self.apply_changes(changes).await?;
-        Ok((garbage, next))
+        Ok(garbage)
     }
 
     /// Rechecks the candidates in `garbage` and removes the chunks that are still unused. Returns
@@ -647,9 +572,17 @@ impl NodeChunks {
         }
         if !chunks.is_empty() {
             removed += self.chunks.remove(&chunks, grace, self.is_used()).await?;
-            self.purge_markers_of(chunks).await?;
+            self.on_removed(chunks).await?;
         }
         Ok(removed)
+    }
+
+    /// Purges the markers of removed chunks, unless an erasure needs them to identify other copies.
+    async fn on_removed(&self, chunks: Vec<ChunkId>) -> Result<(), ChunkError> {
+        if self.sweeps.is_erasing() {
+            return Ok(());
+        }
+        self.purge_markers_of(chunks).await
     }
 
     async fn remove_manifest(&self, id: ChunkId, grace: Duration) -> Result<u64, ChunkError> {
@@ -669,7 +602,7 @@ impl NodeChunks {
             let listed = listed.iter().map(|chunk| chunk.id).chain([id]);
             let references = listed.map(|chunk| (reference_key(chunk, Referrer::Manifest(id)), None));
             self.apply_changes(references.collect()).await?;
-            self.purge_markers_of(vec![id]).await?;
+            self.on_removed(vec![id]).await?;
         }
         Ok(removed)
     }

@@ -207,6 +207,33 @@ async fn chunk_without_a_deletion_is_quarantined_regardless_of_the_wall_clock() 
 }
 
 #[tokio::test]
+async fn failed_upload_does_not_end_an_earlier_quarantine() {
+    let fixture = Fixture::with_quarantine(7 * GRACE);
+    let earlier = fixture.put(b"earlier").await;
+    fixture.collect().await;
+    fixture.clock.advance(GRACE);
+    let uploaded = [earlier, fixture.put(b"new").await];
+    fixture.collect().await;
+    fixture
+        .chunks
+        .release_unknown(uploaded.to_vec(), GRACE / 2)
+        .await
+        .unwrap();
+    fixture.clock.advance(GRACE);
+    fixture.collect().await;
+    assert_eq!(fixture.has(&uploaded).await, [true, false]);
+}
+
+#[tokio::test]
+async fn unknown_manifest_overrides_the_release_of_a_shared_chunk() {
+    let fixture = Fixture::new();
+    let shared = fixture.put(b"shared").await;
+    fixture.put_manifest(&[shared]).await;
+    fixture.set_referenced(1, &[shared], false);
+    assert!(!fixture.chunks.evidence(vec![shared]).await.unwrap()[0].is_released);
+}
+
+#[tokio::test]
 async fn manifest_on_an_adopted_disk_protects_its_chunks() {
     let data = tempfile::tempdir().unwrap();
     let open = |fixture: &Fixture| {

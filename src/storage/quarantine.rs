@@ -52,7 +52,7 @@ impl Quarantine {
     }
 
     /// Returns the time since the engine started.
-    pub(super) fn running_for(&self) -> Duration {
+    fn running_for(&self) -> Duration {
         self.clock.tick().duration_since(self.started)
     }
 

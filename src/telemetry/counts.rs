@@ -144,6 +144,8 @@ pub struct EscrowCounts {
 #[derive(Debug, Default)]
 pub struct ErasureCounts {
     pub pending: AtomicU64,
+    /// Pending erasures that may still have to truncate this region's logs.
+    pub truncating: AtomicU64,
     /// Time since the oldest pending erasure was requested, or 0.
     pub oldest_age_ms: AtomicU64,
     /// Rows that this node deleted as a partition leader.

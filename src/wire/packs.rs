@@ -68,6 +68,9 @@ pub enum PackRequest {
     },
     /// Returns the node's [`Reclaimable`](crate::model::storage_report::Reclaimable) space.
     Reclaimable,
+    /// Releases the chunks of an upload that started at most `age_ms` ago and has failed. Also sent
+    /// before level 3 is active, to nodes that support that level.
+    ReleaseUpload { chunks: Vec<ChunkId>, age_ms: u64 },
     /// Returns whether the node's rows reference a chunk that it has yet to fetch.
     HasMissingChunks,
 }
@@ -84,9 +87,10 @@ impl PackRequest {
             }
             Self::ReadShard(_, range) => !range.is_empty() && range.end as usize <= limits::SHARD_BYTES_MAX,
             Self::ProbeShards(shards) => shards.len() <= limits::CHUNK_PAGE_MAX,
-            Self::Survey { chunks, .. } | Self::SurveyReleases { chunks, .. } | Self::Evidence(chunks) => {
-                chunks.len() <= limits::CHUNK_PAGE_MAX
-            }
+            Self::Survey { chunks, .. }
+            | Self::SurveyReleases { chunks, .. }
+            | Self::ReleaseUpload { chunks, .. }
+            | Self::Evidence(chunks) => chunks.len() <= limits::CHUNK_PAGE_MAX,
             Self::DeleteShard(_)
             | Self::Report
             | Self::Reclaimable
@@ -114,6 +118,8 @@ pub struct ReleaseSurvey {
     pub settled: PartitionSet,
     /// The owners of the lost manifests.
     pub lost_owners: BTreeSet<ChunkOwner>,
+    /// The subset of `lost_owners` whose deleted chunks are still kept.
+    pub quarantined_owners: BTreeSet<ChunkOwner>,
     /// One entry per requested chunk. The age is zero while a backup may need the chunk.
     pub releases: Vec<Option<Release>>,
 }

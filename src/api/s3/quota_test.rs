@@ -17,6 +17,7 @@ use crate::api::access_test::{AuthServer, id_of};
 use crate::api::s3::client_test::{UNSIGNED, assert_s3_error, send, send_signed, texts};
 use crate::api::test_client::{Headers, TestResponse};
 use crate::model::access::Principal;
+use crate::model::chunk::Chunk;
 use crate::node::kit::ports_on;
 use crate::node::test_cluster::objects::content;
 use crate::ports::store::Family;
@@ -233,6 +234,20 @@ async fn upload_loops_keep_chunks_bounded() {
         }
     }
     assert!(unbounded.is_empty(), "{unbounded:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn quarantined_chunks_survive_sweeps_and_do_not_block_uploads() {
+    let lab = Lab::start("acme%2F").await;
+    lab.s3("PUT /photos/k", &[], unique(0, OBJECT)).await.expect(200);
+    let chunks = &lab.node.server.node.handles().chunks;
+    let scope = chunks.stored().list(None).await.unwrap().ids[0].scope();
+    let mut unknown = Vec::new();
+    for round in 1..=8 {
+        unknown.push(chunks.put(Chunk::new(scope, unique(round, MIB))).await.unwrap().0);
+    }
+    lab.s3("PUT /photos/k", &[], unique(9, OBJECT)).await.expect(200);
+    assert_eq!(chunks.stored().has(&unknown).await.unwrap(), [true; 8]);
 }
 
 #[derive(Debug, Clone, Copy)]

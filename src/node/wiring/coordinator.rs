@@ -56,6 +56,7 @@ use crate::coordinator::usage::UsageRefresher;
 use crate::coordinator::writer::Writer;
 use crate::health::status::RequestTotalsFn;
 use crate::node::wiring::handles::Handles;
+use crate::objects::FailedUploads;
 use crate::packs::PackReader;
 use crate::partition::PartitionHandle;
 use crate::peers::PeerConnections;
@@ -103,6 +104,7 @@ pub(crate) struct CoordinatorParts {
 /// peers until this value is dropped.
 pub(crate) struct Coordinator {
     pub(crate) executor: Arc<Executor>,
+    pub(crate) failed_uploads: Arc<FailedUploads>,
     pub(crate) placements: Arc<PlacementRouter>,
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) regions: Arc<Regions>,
@@ -284,6 +286,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     }
     Coordinator {
         executor,
+        failed_uploads: Arc::default(),
         placements: Arc::clone(&node.placements),
         admitter,
         regions,

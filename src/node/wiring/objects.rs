@@ -29,6 +29,7 @@ pub(crate) fn build(node: &Handles, coordinator: &Coordinator, cluster: &Cluster
         chunks: Arc::clone(&node.chunks),
         replicator: Arc::clone(&coordinator.chunk_replicator),
         replicas: Arc::clone(&replicas),
+        failed: Arc::clone(&coordinator.failed_uploads),
         reservations: Reservations::new(
             Arc::clone(&coordinator.executor),
             Arc::clone(&node.namespaces),
@@ -83,6 +84,7 @@ pub(crate) fn start(
         quotas: Arc::clone(&node.quotas),
         writer: Arc::clone(&coordinator.writer),
         region: Arc::clone(&coordinator.local_chunks.packs.region),
+        failed_uploads: Arc::clone(&coordinator.failed_uploads),
         running: RwLock::default(),
     });
     Arc::clone(&sweeper).start(supervisor);

@@ -15,9 +15,10 @@ use crate::model::consensus::GroupId;
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::RaftIndex;
+use crate::model::rows::chunks_of;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::metadata::{read_checkpoint, set_synced};
-use crate::storage::partition::references::{decode_if_has_chunks, update_references};
+use crate::storage::partition::references::{decode_if_has_chunks, release, update_references};
 use crate::storage::partition::rows::{Pages, ReadError, StoredRows, read_value};
 use crate::storage::partition::search_index::SearchIndex;
 use crate::storage::partition::snapshot_stream::{family_of, range_of};
@@ -49,6 +50,8 @@ pub(super) struct Removal {
     rows: Pages,
     conflict_log: Pages,
     is_done: bool,
+    /// Whether the chunks of the rows are released instead of quarantined.
+    pub(super) releases_chunks: bool,
 }
 
 impl Removal {
@@ -59,6 +62,7 @@ impl Removal {
             rows: Pages::new(RowKey::partition_range(partition)),
             conflict_log: Pages::new(ConflictLogKey::full_range()),
             is_done: false,
+            releases_chunks: false,
         }
     }
 
@@ -82,7 +86,11 @@ impl Removal {
             let mut last = None;
             for (bytes, row) in rows {
                 let key = RowKey::decode(&bytes)?;
-                update_references(&mut set, &bytes, decode_if_has_chunks(&key, &row).as_ref(), None);
+                let row = decode_if_has_chunks(&key, &row);
+                update_references(&mut set, &bytes, row.as_ref(), None);
+                if self.releases_chunks {
+                    release(&mut set, &key.row, row.iter().flat_map(chunks_of));
+                }
                 let record = key.row.record;
                 if last.as_ref() != Some(&record) {
                     for name in NameKey::encode_all(&record) {

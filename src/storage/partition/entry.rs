@@ -33,7 +33,7 @@ use crate::storage::pack_catalog::PackCatalog;
 use crate::storage::partition::metadata::put_state;
 use crate::storage::partition::outcomes::Outcomes;
 use crate::storage::partition::purge_index::PurgeBatch;
-use crate::storage::partition::references::chunks_with_changed_class;
+use crate::storage::partition::references::{chunks_with_changed_class, record_releases};
 use crate::storage::partition::row_writer::{Repairs, RowWriter};
 use crate::storage::partition::rows::{ReadError, StoredRows};
 use crate::storage::partition::search_index::SearchIndex;
@@ -592,6 +592,7 @@ impl<'a> EntryBuilder<'a> {
         let (system_records, chunks) = rows.put_rows(&overlay.rows, &self.repairs, digest, hasher);
         rows.put_names(&overlay.summaries);
         let usage = rows.put_usage(usage);
+        record_releases(&mut self.writes, &overlay);
         for losing_version in overlay.losing_versions {
             if mutation::is_on(Mutation::SkipConflictLog) {
                 break;

@@ -33,7 +33,7 @@ pub(super) fn view_state(view: &dyn StoreView, partition: PartitionId) -> Result
     decode_state(partition, found[0].as_deref(), found[1].as_deref())
 }
 
-fn decode_state(
+pub(super) fn decode_state(
     partition: PartitionId,
     state: Option<&[u8]>,
     lineage: Option<&[u8]>,

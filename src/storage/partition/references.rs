@@ -3,7 +3,7 @@
 
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::{ChunkId, is_storage_sub_key, owning_version};
-use crate::model::record::RecordType;
+use crate::model::record::{RecordType, RowId};
 use crate::model::rows::{Row, chunks_of, manifests_of};
 use crate::model::workspace::{Overlay, RowSource as _};
 use crate::ports::store::{Family, WriteSet};
@@ -47,21 +47,40 @@ pub(super) fn update_references(
     new
 }
 
-/// Records that a committed change has released the chunks that only `before` references. Must
-/// follow [`update_references`]. Chunks without such a record are quarantined (decision 0096).
-pub(super) fn record_releases(set: &mut WriteSet, before: Option<&Row>, after: Option<&Row>) {
-    let marker = if matches!(before, Some(Row::Upload(_))) {
-        PART_MARKER
+/// Records the chunks that an entry releases. Must follow [`update_references`]. Chunks without such
+/// a record are quarantined (decision 0096). A repair is not a deletion, and releases nothing.
+pub(super) fn record_releases(set: &mut WriteSet, overlay: &Overlay) {
+    let mut release_dropped = |id: &RowId, mut chunks: Vec<ChunkId>| {
+        if chunks.is_empty() || overlay.repaired.contains(id) {
+            return;
+        }
+        let after = overlay.rows.get(id).and_then(|row| row.after.as_ref());
+        let kept = after.map(chunks_of).unwrap_or_default();
+        chunks.retain(|chunk| !kept.contains(chunk));
+        release(set, id, chunks);
+    };
+    for (id, row) in &overlay.rows {
+        if id.record.record_type.has_chunks() {
+            release_dropped(id, row.before.iter().flat_map(chunks_of).collect());
+        }
+    }
+    // A version never reaches the store if the same entry overwrites it.
+    for (id, version) in &overlay.written_versions {
+        release_dropped(id, version.chunks());
+    }
+}
+
+/// Records that the row `id` has released `chunks`.
+pub(super) fn release(set: &mut WriteSet, id: &RowId, chunks: impl IntoIterator<Item = ChunkId>) {
+    let marker = if id.record.record_type == RecordType::Object {
+        &[][..]
     } else {
-        &[]
+        PART_MARKER
     };
-    let Some(before) = before.map(chunks_of) else {
-        return;
-    };
-    for chunk in before.difference(&after.map(chunks_of).unwrap_or_default()) {
+    for chunk in chunks {
         set.put(
             Family::References,
-            &reference_key(*chunk, Referrer::Unreferenced),
+            &reference_key(chunk, Referrer::Unreferenced),
             marker,
         );
     }

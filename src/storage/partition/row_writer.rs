@@ -13,7 +13,7 @@ use crate::model::usage::{Growth, NamespaceUsage, Usage, UsageChanges};
 use crate::model::workspace::OverlayEntry;
 use crate::ports::store::{Family, WriteSet};
 use crate::storage::partition::purge_index::PurgeEntries;
-use crate::storage::partition::references::{record_releases, update_references};
+use crate::storage::partition::references::update_references;
 use crate::wire::keys::digest::{DigestKey, encode_sum};
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::RowKey;
@@ -76,7 +76,6 @@ impl<'a> RowWriter<'a> {
                     before.as_ref(),
                     after.as_ref(),
                 ));
-                record_releases(self.writes, before.as_ref(), after.as_ref());
             }
             let encoded = after.as_ref().map(values::encode_row);
             if !is_repaired {

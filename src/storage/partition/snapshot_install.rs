@@ -14,13 +14,16 @@
 
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::limits;
-use crate::ports::store::{Durability, Store, WriteSet};
+use crate::ports::store::{Durability, Family, Store, WriteSet};
+use crate::storage::chunk_references::reference_key;
 use crate::storage::partition::dropping::Removal;
 use crate::storage::partition::joining::finish_join;
+use crate::storage::partition::metadata::{decode_state, read_state};
 use crate::storage::partition::purge_index::PurgeEntries;
 use crate::storage::partition::references::update_references;
 use crate::storage::partition::snapshot_stream::family_of;
 use crate::storage::partition::staged::{SnapshotError, StagedRecords, read_progress, remove_staged};
+use crate::wire::keys::references::Referrer;
 use crate::wire::keys::row::RowKey;
 use crate::wire::keys::staging::Staged;
 use crate::wire::snapshot::Section;
@@ -47,9 +50,28 @@ pub fn finish_install(store: &dyn Store, partition: PartitionId) -> Result<bool,
     Ok(true)
 }
 
+/// Returns whether the staged snapshot includes every change that this replica has applied. If so,
+/// a version that is missing from the snapshot was deleted rather than rolled back.
+fn has_all_local_changes(store: &dyn Store, partition: PartitionId) -> Result<bool, SnapshotError> {
+    let mut staged = StagedRecords::new(store, partition, Staged::Snapshot);
+    let Some(state) = staged
+        .next_record()?
+        .filter(|record| record.section == Section::State)
+    else {
+        return Ok(false);
+    };
+    let lineage = staged
+        .next_record()?
+        .filter(|record| record.section == Section::Lineage);
+    let lineage = lineage.as_ref().map(|record| &record.value[..]);
+    let installed = decode_state(partition, Some(&state.value[..]), lineage)?;
+    Ok(read_state(store, partition).is_ok_and(|local| installed.vector.covers_all(&local.vector)))
+}
+
 /// Runs all installation steps. The installation marker must already be written.
 pub(super) fn install(store: &dyn Store, partition: PartitionId) -> Result<(), SnapshotError> {
     let mut removal = Removal::new(partition);
+    removal.releases_chunks = has_all_local_changes(store, partition)?;
     while let Some(set) = removal.step(store)? {
         store.write(&[set], Durability::Deferred)?;
     }
@@ -61,7 +83,9 @@ pub(super) fn install(store: &dyn Store, partition: PartitionId) -> Result<(), S
             let id = RowKey::decode(&record.key)?.row;
             let row = decode_row(id.record.record_type, &record.value).ok();
             PurgeEntries::for_row(partition, &id, row.as_ref()).write(&mut set, &PurgeEntries::default());
-            update_references(&mut set, &record.key, None, row.as_ref());
+            for chunk in update_references(&mut set, &record.key, None, row.as_ref()) {
+                set.delete(Family::References, &reference_key(chunk, Referrer::Unreferenced));
+            }
         }
         // `>=`: flush as soon as the batch reaches the limit.
         if set.size_bytes() >= limits::SNAPSHOT_CHUNK_BYTES {

@@ -5,10 +5,13 @@ use proptest::prelude::*;
 use super::*;
 use crate::model::digest::RowHasher;
 use crate::model::hlc::WallTime;
+use crate::model::object::ChunkId;
 use crate::storage::MemoryStore;
+use crate::storage::chunk_references::ReferenceStatus;
 use crate::storage::partition::snapshot_test_kit::{
-    Keys, NEIGHBORS, PARTITION, SNAPSHOT, Step, all_chunks, any_steps, clone_store, dump_store, install_on,
-    populate_partition, put, receive_all, sample_store, snapshot_chunks, split_by_partition, test_partition,
+    Keys, NEIGHBORS, PARTITION, SNAPSHOT, Step, Write, all_chunks, any_steps, clone_store, dump_store,
+    install_on, object, populate_partition, put, receive_all, sample_store, snapshot_chunks,
+    split_by_partition, test_partition,
 };
 use crate::storage::partition::{LoadedPartition, SnapshotSource, finish_installs, load};
 use crate::storage::rocks_test_kit::{crash_copy, open};
@@ -79,6 +82,36 @@ proptest! {
         let [one, other] = dirs.each_ref().map(|dir| -> Arc<dyn Store> { Arc::new(open(dir.path()).0) });
         round_trip(&one, &other, &steps, chunk_bytes);
     }
+}
+
+#[test]
+fn chunks_are_released_by_overwrites_and_newer_snapshots_but_not_by_older_snapshots() {
+    let overwrite = |content| Write {
+        record: 1,
+        ..object(content)
+    };
+    let steps = [
+        Step::Write(vec![overwrite(1)]),
+        Step::Write(vec![overwrite(3), overwrite(5)]),
+    ];
+    let stores = [1, 2].map(|count| {
+        let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
+        populate_partition(&store, PARTITION, &steps[..count], "n1");
+        store
+    });
+    let released = |store: &dyn Store| {
+        [1, 3, 5].map(|content| {
+            ReferenceStatus::read(store, &ChunkId::in_default_scope(&[content]))
+                .unwrap()
+                .is_released
+        })
+    };
+    assert_eq!(released(stores[1].as_ref()), [true, true, false]);
+    let older = snapshot_chunks(stores[0].as_ref());
+    install_on(&stores[0], &snapshot_chunks(stores[1].as_ref())).unwrap();
+    assert_eq!(released(stores[0].as_ref()), [true, false, false]);
+    install_on(&stores[1], &older).unwrap();
+    assert_eq!(released(stores[1].as_ref()), [false, true, false]);
 }
 
 #[test]

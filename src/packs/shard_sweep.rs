@@ -17,6 +17,7 @@ use crate::model::storage_class::Tier;
 use crate::packs::orphans::{Held, Need, Orphans};
 use crate::packs::region::unavailable;
 use crate::packs::sweeper::list_shards;
+use crate::ports::shards::ShardError;
 use crate::storage::crc64;
 use crate::wire::packs::PackRequest;
 
@@ -81,8 +82,8 @@ impl<'a> ShardSweep<'a> {
             let described = region.shards.describe(id, description).await;
             region.throttle(started).await;
             // A corrupt shard cannot be described, but must still leave a draining disk.
-            if described.is_ok() {
-                return Ok(());
+            if !matches!(described, Err(ShardError::Corrupt { .. })) {
+                return described.map_err(unavailable);
             }
         }
         let relocated = region

@@ -77,7 +77,7 @@ impl Writer {
         }
         while let Some(work) = self.queue.wait() {
             match work {
-                WorkItem::Task(task) => task(&mut self),
+                WorkItem::Task(task) => task(self),
                 WorkItem::Puts(puts) => self.put(puts),
             }
         }

@@ -229,7 +229,7 @@ impl Files {
         }
         match self.rewrite_if_misplaced(id, tier, len) {
             Err(error @ (ShardError::Corrupt { .. } | ShardError::Missing(_))) => {
-                self.evacuate(id, tier)?;
+                self.evacuate(id, tier, len.or_else(|| self.data_bytes(id)))?;
                 Err(error)
             }
             result => result,
@@ -238,7 +238,7 @@ impl Files {
 
     /// Moves a corrupt shard off a draining disk unchanged, because its intact blocks may be needed.
     /// The caller must hold the shard's lock.
-    fn evacuate(&self, id: ShardId, tier: Tier) -> Result<(), StoreError> {
+    fn evacuate(&self, id: ShardId, tier: Tier, len: Option<u32>) -> Result<(), StoreError> {
         for source in self.locations(id.pack.0) {
             let from = self.path(&source, id);
             if !source.disk.is_draining() || source.disk.is_read_only() || !from.exists() {
@@ -251,14 +251,15 @@ impl Files {
             };
             let to = self.path(&target, id);
             // A copy from an interrupted move may be the intact copy.
-            if to.exists() && fs::read(&to).ok().as_ref() != Some(&bytes) {
-                continue;
+            let is_intact =
+                |(file, len): (File, u32)| read_blocks(&file, id, &(0..len), self.cipher_of(&target)).is_ok();
+            if !File::open(&to).ok().zip(len).is_some_and(is_intact) {
+                let written = target
+                    .disk
+                    .check_mounted()
+                    .and_then(|()| write_file(&target.disk, &to, &bytes));
+                written.map_err(|error| target.disk.on_write_error(&error))?;
             }
-            let written = target
-                .disk
-                .check_mounted()
-                .and_then(|()| write_file(&target.disk, &to, &bytes));
-            written.map_err(|error| target.disk.on_write_error(&error))?;
             fs::remove_file(&from).map_err(|error| source.disk.on_write_error(&error))?;
         }
         Ok(())

@@ -187,6 +187,33 @@ async fn corrupt_records_do_not_hide_the_rest_of_an_unindexed_segment() {
 }
 
 #[tokio::test]
+async fn erased_records_do_not_hide_the_rest_of_an_unindexed_segment() {
+    let data = tempfile::tempdir().unwrap();
+    let store = MemoryStore::new();
+    let chunks = open(data.path(), &store);
+    chunks.put(sample_bytes(1, 100).into()).await.unwrap();
+    let id = chunks.put(sample_bytes(2, 100).into()).await.unwrap();
+    drop(chunks);
+    let file = segment_path(data.path(), SegmentNumber(1));
+    let bytes = fs::read(&file).unwrap();
+    let (first, second) = bytes.split_at(locate(&store, &id).offset as usize);
+    let zeros = vec![0; 3 << 20];
+    fs::write(&file, [first, zeros.as_slice(), second].concat()).unwrap();
+    assert_eq!(open(data.path(), &MemoryStore::new()).has(&[id]).await.unwrap(), [true]);
+}
+
+#[tokio::test]
+async fn new_segment_does_not_overwrite_an_unknown_segment() {
+    let data = tempfile::tempdir().unwrap();
+    let chunks = open(data.path(), &MemoryStore::new());
+    chunks.put(sample_bytes(1, 20_000).into()).await.unwrap();
+    let unknown = segment_path(data.path(), SegmentNumber(2));
+    fs::write(&unknown, "unknown records").unwrap();
+    chunks.put(sample_bytes(2, 100).into()).await.unwrap();
+    assert_eq!(fs::read(&unknown).unwrap(), b"unknown records");
+}
+
+#[tokio::test]
 async fn segment_without_a_deletion_record_is_adopted_when_it_returns() {
     let data = tempfile::tempdir().unwrap();
     let chunks = open(data.path(), &MemoryStore::new());

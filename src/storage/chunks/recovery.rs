@@ -169,7 +169,7 @@ fn replay_segment(index: &Index, path: &Path, number: SegmentNumber) -> Result<(
     if known.is_none() && size > end {
         if segment::read_header(&file, end, None).map_err(failed)?.is_some() {
             cipher = None;
-        } else if next_record(&file, end, size, cipher).map_err(failed)?.is_none() {
+        } else if next_record(&file, end, size, cipher, RECORD_BYTES_MAX).map_err(failed)?.is_none() {
             tracing::error!(file = %path.display(), "keeping an unknown chunk segment that is corrupt, or encrypted with another key");
             return Ok(());
         }
@@ -181,7 +181,7 @@ fn replay_segment(index: &Index, path: &Path, number: SegmentNumber) -> Result<(
         changes.segment(number).end = end;
         changes.segment(number).is_encrypted = cipher.is_some();
         for _ in 0..limits::CHUNK_BATCH_MAX {
-            let Some((offset, record, bytes)) = next_record(&file, end, size, cipher).map_err(failed)? else {
+            let Some((offset, record, bytes)) = next_record(&file, end, size, cipher, size).map_err(failed)? else {
                 break;
             };
             // Invariant 24: the references were lost or rolled back together with the index.
@@ -205,15 +205,16 @@ fn replay_segment(index: &Index, path: &Path, number: SegmentNumber) -> Result<(
     Ok(())
 }
 
-/// Returns the first intact record at or after `offset` in a file of `size` bytes. Skips a corrupt
-/// record, because the records that follow it may have been acknowledged.
+/// Returns the first intact record at or after `offset` in a file of `size` bytes. Skips the zeros
+/// of erased records and up to `gap_max` corrupt bytes, because acknowledged records may follow.
 fn next_record(
     file: &File,
     mut offset: u64,
     size: u64,
     cipher: Option<&Cipher>,
+    gap_max: u64,
 ) -> io::Result<Option<(u64, RecordHeader, Bytes)>> {
-    let mut search_end = offset + RECORD_BYTES_MAX;
+    let mut search_end = offset + gap_max;
     while offset < size.min(search_end) {
         // The search passes through chunk data, in which a client can imitate a header.
         let is_plausible = |header: &RecordHeader| {
@@ -222,7 +223,9 @@ fn next_record(
                 .is_none_or(|size| size.len.max(size.stored_len) as usize <= limits::CHUNK_BYTES_MAX)
         };
         let Some(header) = segment::read_header(file, offset, cipher)?.filter(is_plausible) else {
-            offset += 1;
+            let skipped = skippable_zeros(file, offset)?;
+            search_end += skipped;
+            offset += skipped + 1;
             continue;
         };
         if header.size.is_none() {
@@ -232,7 +235,15 @@ fn next_record(
             return Ok(Some((offset, header, bytes)));
         }
         offset += header.record_bytes(cipher.is_some());
-        search_end = offset + RECORD_BYTES_MAX;
+        search_end = offset + gap_max;
     }
     Ok(None)
+}
+
+/// Returns the number of bytes after `offset` at which a header would consist only of zeros.
+fn skippable_zeros(file: &File, offset: u64) -> io::Result<u64> {
+    let mut block = [0; 1024];
+    let len = file.read_at(&mut block, offset)?;
+    let zeros = block[..len].iter().take_while(|byte| **byte == 0).count();
+    Ok(zeros.saturating_sub(RecordHeader::BYTES) as u64)
 }

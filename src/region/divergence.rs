@@ -74,6 +74,22 @@ impl Salvager {
         )
     }
 
+    /// Returns whether `leader` has every change that the local replica has applied. If not, the
+    /// leader starts to merge the replica's rows.
+    pub(super) async fn is_merged(&self, group: GroupId, leader: StoredVote) -> bool {
+        let Some(node) = leader.leader.node() else {
+            return false;
+        };
+        let requests = group.partitions().map(|partition| async move {
+            let vector = self.table.read(partition, |view| view.vector.clone());
+            let request = GroupRequest::Salvage { term: leader.term, vector };
+            let call = self.client.call_group(node, partition, &request, REQUEST_TIMEOUT);
+            call.await.ok()
+        });
+        let response = combine(join_all(requests).await);
+        matches!(response, Some(GroupResponse::Salvage(SalvageProgress::Done)))
+    }
+
     /// Requests the merge of one partition. Returns `None` if the leader does not respond or the
     /// partition is still applying committed entries, which the merge must include.
     async fn request_merge(

@@ -87,20 +87,25 @@ impl ReplicaDropper {
     }
 
     /// Marks surplus replicas to be dropped once their leaders confirm that this node is no longer
-    /// a member.
+    /// a member. A leader that was restored from a snapshot must first merge the replica's changes.
     async fn leave_unwanted(&self) {
         let surplus = self.surplus();
         if surplus.is_empty() {
             return;
         }
         let reports = self.directory.fetch_memberships(&surplus).await;
-        let to_leave = reports
-            .iter()
-            .filter(|report| !report.contains(self.consensus.local_id));
-        let to_leave: Vec<GroupId> = match mutation::is_on(Mutation::DropReplicaUnconfirmed) {
-            true => surplus.into_iter().collect(),
-            false => to_leave.map(|report| report.group).collect(),
-        };
+        let mut to_leave = Vec::new();
+        for report in reports {
+            if to_leave.len() < DROPS_PER_PASS_MAX
+                && !report.contains(self.consensus.local_id)
+                && self.salvager.is_merged(report.group, report.vote).await
+            {
+                to_leave.push(report.group);
+            }
+        }
+        if mutation::is_on(Mutation::DropReplicaUnconfirmed) {
+            to_leave = surplus.into_iter().collect();
+        }
         for group in to_leave.into_iter().take(DROPS_PER_PASS_MAX) {
             self.departures
                 .update(group, |departure| departure.is_leaving = true);

@@ -113,10 +113,9 @@ impl Removal {
                 return Ok(Some(set));
             }
         }
-        if self.is_done {
+        if std::mem::replace(&mut self.is_done, true) {
             return Ok(None);
         }
-        self.is_done = true;
         let sections = Section::ALL.into_iter();
         for section in sections.filter(|section| *section != Section::ConflictLog) {
             if let Some(range) = range_of(section, self.partition) {

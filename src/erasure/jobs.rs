@@ -313,8 +313,9 @@ impl Erasures {
 
     fn publish(&self, pending: &[Erasure]) {
         // Chunks are swept only after all regions have confirmed.
-        let is_confirmed = |erasure: &Erasure| erasure.unconfirmed().next().is_none();
-        self.chunks.sweeps.set_erasing(pending.iter().any(is_confirmed));
+        let is_sweeping =
+            |erasure: &Erasure| erasure.unconfirmed().next().is_none() && !self.has_compacted(erasure);
+        self.chunks.sweeps.set_erasing(pending.iter().any(is_sweeping));
         let counts = &self.counters.erasures;
         // An overdue erasure truncates the log that backups and sinks still need.
         let now = self.clock.passed_time();

@@ -60,10 +60,12 @@ fn waiting_detail(remainder: &Remainder) -> String {
             "delete the directory {directory} in the cold store once `atoll verify` succeeds and no \
              other cluster needs it"
         ),
-        Remainder::PossiblyListed => {
-            "an object is missing its chunk list, so restore or delete the objects that `atoll verify` lists".to_owned()
-        }
-        _ => "wait for up to a week, or run `atoll storage purge --force` in this region if no recovery is in progress".to_owned(),
+        Remainder::PossiblyListed => "an object is missing its chunk list, so restore or delete the objects \
+             that `atoll verify` lists"
+            .to_owned(),
+        _ => "wait for up to a week, or run `atoll storage purge --force` in this region if no \
+              recovery is in progress"
+            .to_owned(),
     };
     format!("{WAITING_PREFIX}, which may include erased values: {advice}")
 }

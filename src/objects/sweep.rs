@@ -316,10 +316,12 @@ impl Sweeper {
         self.writer.settle_writes().await?;
         // Only under a quota or an erasure does an upload verify its chunks. Otherwise, an upload on
         // an unreachable node relies on the grace period since it stored them.
-        let idle = if cause == Cause::LowSpace && !(reached_all && self.region.reaches_all_members()) {
-            self.region.objects.garbage_grace
-        } else {
+        let is_verified =
+            cause == Cause::Budget || (cause == Cause::Erasure && self.chunks.sweeps.is_erasing());
+        let idle = if is_verified || (reached_all && self.region.reaches_all_members()) {
             Duration::ZERO
+        } else {
+            self.region.objects.garbage_grace
         };
         let removed = self.chunks.remove(garbage, idle).await?;
         self.chunks.sweeps.removed.add(removed);

@@ -82,7 +82,10 @@ impl Salvager {
         };
         let requests = group.partitions().map(|partition| async move {
             let vector = self.table.read(partition, |view| view.vector.clone());
-            let request = GroupRequest::Salvage { term: leader.term, vector };
+            let request = GroupRequest::Salvage {
+                term: leader.term,
+                vector,
+            };
             let call = self.client.call_group(node, partition, &request, REQUEST_TIMEOUT);
             call.await.ok()
         });

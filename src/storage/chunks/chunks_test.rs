@@ -199,7 +199,10 @@ async fn erased_records_do_not_hide_the_rest_of_an_unindexed_segment() {
     let (first, second) = bytes.split_at(locate(&store, &id).offset as usize);
     let zeros = vec![0; 3 << 20];
     fs::write(&file, [first, zeros.as_slice(), second].concat()).unwrap();
-    assert_eq!(open(data.path(), &MemoryStore::new()).has(&[id]).await.unwrap(), [true]);
+    assert_eq!(
+        open(data.path(), &MemoryStore::new()).has(&[id]).await.unwrap(),
+        [true]
+    );
 }
 
 #[tokio::test]

@@ -169,7 +169,10 @@ fn replay_segment(index: &Index, path: &Path, number: SegmentNumber) -> Result<(
     if known.is_none() && size > end {
         if segment::read_header(&file, end, None).map_err(failed)?.is_some() {
             cipher = None;
-        } else if next_record(&file, end, size, cipher, RECORD_BYTES_MAX).map_err(failed)?.is_none() {
+        } else if next_record(&file, end, size, cipher, RECORD_BYTES_MAX)
+            .map_err(failed)?
+            .is_none()
+        {
             tracing::error!(file = %path.display(), "keeping an unknown chunk segment that is corrupt, or encrypted with another key");
             return Ok(());
         }
@@ -181,7 +184,9 @@ fn replay_segment(index: &Index, path: &Path, number: SegmentNumber) -> Result<(
         changes.segment(number).end = end;
         changes.segment(number).is_encrypted = cipher.is_some();
         for _ in 0..limits::CHUNK_BATCH_MAX {
-            let Some((offset, record, bytes)) = next_record(&file, end, size, cipher, size).map_err(failed)? else {
+            let Some((offset, record, bytes)) =
+                next_record(&file, end, size, cipher, size).map_err(failed)?
+            else {
                 break;
             };
             // Invariant 24: the references were lost or rolled back together with the index.

@@ -266,13 +266,15 @@ impl Writer {
 
     fn start_segment(&mut self) -> Result<(), StoreError> {
         let index = &self.reader.index;
-let mut number = SegmentNumber(self.newest.0 + 1);
+        let mut number = SegmentNumber(self.newest.0 + 1);
         let selected = index
             .disks
             .select(Tier::Hot, limits::CHUNK_BATCH_BYTES_MAX as u64, number.0.into());
         let disk = selected.or_else(|_| index.disks.emptiest())?;
         // A disk that has just returned can have segments that no scan has found yet.
-        while fs::metadata(segment::path(&index.directory(&disk), number)).is_ok_and(|file| file.len() > SegmentHeader::BYTES as u64) {
+        while fs::metadata(segment::path(&index.directory(&disk), number))
+            .is_ok_and(|file| file.len() > SegmentHeader::BYTES as u64)
+        {
             number.0 += 1;
         }
         let segment = OpenSegment::create(Arc::clone(&disk), &index.directory(&disk), number);

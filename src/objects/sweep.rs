@@ -259,6 +259,8 @@ impl Sweeper {
     async fn uncharged_bytes(&self, mut held: Vec<Garbage>) -> Result<u64, Failure> {
         self.retain_quarantined(&mut held).await?;
         let ids: Vec<ChunkId> = held.iter().map(|chunk| chunk.id).collect();
+        // The next sweep removes the chunks that another node has released, or repeats the query.
+        let _ = self.find_unreferenced(ids.clone()).await;
         let infos = self.chunks.stored().describe(&ids).await?;
         let sizes = infos.into_iter().flatten().map(|info| u64::from(info.size.len));
         Ok(sizes.map(|size| size + limits::CHUNK_OVERHEAD_BYTES).sum())

@@ -60,6 +60,9 @@ fn waiting_detail(remainder: &Remainder) -> String {
             "delete the directory {directory} in the cold store once `atoll verify` succeeds and no \
              other cluster needs it"
         ),
+        Remainder::Unconfirmed => {
+            "unless this cluster is a clone, run `atoll storage claim --force` in this region".to_owned()
+        }
         Remainder::PossiblyListed => "an object is missing its chunk list, so restore or delete the objects \
              that `atoll verify` lists"
             .to_owned(),

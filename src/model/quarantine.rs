@@ -119,6 +119,8 @@ pub enum Remainder {
     Nothing,
     /// Objects in the cold directory of another catalog.
     Foreign(String),
+    /// Cold objects that are kept because this cluster may be a clone.
+    Unconfirmed,
     /// Unknown data, which may or may not belong to the erased objects.
     Quarantined,
     /// Unknown chunks that a missing manifest may list.

@@ -64,6 +64,9 @@ pub(super) async fn check_pack(orphans: &Orphans<'_>, pack: &Pack) -> Result<Ent
     if contents.is_empty() {
         return Ok(Entries::Unusable);
     }
+    let ids: Vec<_> = unlocated.iter().map(|(chunk, _)| *chunk).collect();
+    // Fails unless the reachable nodes have the latest rows of all partitions.
+    orphans.region.survey(&ids, true).await?;
     if orphans.need(&unlocated).await?.missing.is_empty() {
         return Ok(Entries::Intact);
     }

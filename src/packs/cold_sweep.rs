@@ -164,7 +164,6 @@ impl<'a> ColdSweep<'a> {
     }
 
     /// Returns whether an unneeded object may be deleted, given that this cluster may be a clone.
-    /// Fails if an erasure must wait for the object.
     async fn is_authorized(&self, object: Object, need: &Need) -> Result<bool, RegionError> {
         let orphans = self.orphans;
         let tenure = orphans.reader.on_cold(TIMEOUT, self.cold.store.prove()).await;
@@ -179,7 +178,7 @@ impl<'a> ColdSweep<'a> {
             Tenure::Inherited => false,
         };
         if !is_authorized && orphans.has_erased_chunks(need) {
-            return Err(unavailable(ColdError::Unconfirmed));
+            *orphans.remainder.lock() = Remainder::Unconfirmed;
         }
         Ok(is_authorized)
     }

@@ -25,10 +25,7 @@ pub enum ColdError {
     /// The store is unreachable or rejected the request, or the key is wrong.
     #[error("the cold store is unavailable: {0}")]
     Unavailable(String),
-    #[error(
-        "deletions from the cold store are deferred, because a reboot or an upgrade cannot be \
-         distinguished from a clone: unless this cluster is a clone, run `atoll storage claim --force`"
-    )]
+    #[error("deletions from the cold store are deferred until its owner is confirmed")]
     Unconfirmed,
 }
 

@@ -13,6 +13,7 @@ use super::storage::PlacementStorage;
 use crate::api::ApiService;
 use crate::backup::Sites;
 use crate::config::ClusterConfig;
+use crate::model::health::{Condition, Severity, Subject};
 use crate::model::placement::{Placement, PlacementName};
 use crate::node::assemble::NodeHooks;
 use crate::node::ports::NodePorts;
@@ -20,10 +21,13 @@ use crate::node::wiring::coordinator::Coordinator;
 use crate::node::wiring::handles::Handles;
 use crate::peers::placements::PlacementNetworks;
 use crate::ports::back_reference::BackReference;
+use crate::ports::cold::ColdError;
 use crate::supervision::{Activity, Failure, Spec, Supervisor, external};
 
 /// Maximum time by which the engines of stored copies delay the start of the node.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between attempts to delete a copy while the cold store defers deletions.
+const DEFERRED_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The placement engines of a node. Does not keep them alive.
 #[derive(Default)]
@@ -118,9 +122,13 @@ impl Hosted {
         loop {
             self.stop_surplus().await;
             self.start_missing();
-            self.delete_obsolete().await?;
+            let is_complete = self.delete_obsolete().await?;
             activity.record_success();
-            lists.changed().await;
+            if is_complete {
+                lists.changed().await;
+            } else {
+                let _ = timeout(DEFERRED_INTERVAL, lists.changed()).await;
+            }
         }
     }
 
@@ -155,7 +163,9 @@ impl Hosted {
         }
     }
 
-    async fn delete_obsolete(&self) -> Result<(), Failure> {
+    /// Returns `false` if a copy remains because the cold store defers deletions.
+    async fn delete_obsolete(&self) -> Result<bool, Failure> {
+        let mut deferred = None;
         let (storage, identity) = (&self.parts.storage, self.parts.handles.identity);
         let copies = storage.list().await;
         for copy in copies.map_err(|error| format!("failed to list the directory `placements`: {error}"))? {
@@ -166,7 +176,22 @@ impl Hosted {
             let is_defined = |placement: &Placement| placement.copy_in(&identity.region) == Some(copy);
             if list.is_obsolete(&identity.region, copy) && !is_in_use {
                 if let Some(cold) = &self.parts.ports.cold {
-                    cold.for_placement(copy).clear().await.map_err(external)?;
+                    let cleared = cold.for_placement(copy).clear().await;
+                    if cleared == Err(ColdError::Unconfirmed) {
+                        deferred = Some(Condition {
+                            subject: Subject::Cold,
+                            severity: Severity::Notice,
+                            summary: format!(
+                                "the obsolete data of placement {} is kept until the \
+                                 owner of the cold store is confirmed",
+                                copy.name
+                            ),
+                            remedy: "Unless this cluster is a clone, run `atoll storage claim --force`."
+                                .to_owned(),
+                        });
+                        continue;
+                    }
+                    cleared.map_err(external)?;
                 }
                 let deleted = storage.delete(copy).await;
                 deleted.map_err(|error| {
@@ -178,6 +203,8 @@ impl Hosted {
                      delete it if its data is no longer needed");
             }
         }
-        Ok(())
+        let is_complete = deferred.is_none();
+        self.parts.handles.conditions.set("placements/obsolete", deferred);
+        Ok(is_complete)
     }
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use atoll::model::feature_level::FeatureLevel;
 use axum::body::Body;
 use axum::http::{Method, Request};
 
@@ -39,7 +40,8 @@ pub enum Procedure {
     RestoreMajority,
 }
 
-/// Returns the run for a seed. Odd seeds replace nodes, and even seeds restore snapshots.
+/// Returns the run for a seed. Odd seeds replace nodes, and even seeds restore snapshots. Seeds 7 to
+/// 12 repeat the shapes of seeds 1 to 6 before an upgrade is finalized.
 pub fn mix(seed: u64) -> Mix {
     let procedure = if seed.is_multiple_of(2) {
         Procedure::RestoreMajority
@@ -53,6 +55,7 @@ pub fn mix(seed: u64) -> Mix {
         churn: None,
         faults: Faults::default(),
         has_packs: true,
+        is_upgrade: seed.div_ceil(6).is_multiple_of(2),
         uploaders: 6,
         duration: Duration::from_secs(4),
         ..Mix::draw_with_nodes(seed, [5, 3, 3, 4, 4, 5][seed as usize % 6])
@@ -62,8 +65,14 @@ pub fn mix(seed: u64) -> Mix {
 impl Procedure {
     /// Runs the procedure and reports violations to the recorder. Returns the number of objects.
     pub fn run(self, mix: &Mix, world: &mut World, chaos: &mut Chaos) -> usize {
+        if mix.is_upgrade {
+            for site in world.sites() {
+                world.crash(site, 0);
+                world.install(site, FeatureLevel::LATEST);
+            }
+        }
         chaos.heal(world);
-        run_for(world, Duration::from_secs(3));
+        run_for(world, SETTLE_TIME);
         let uploads = Uploads::start(mix, world);
         let result = match self {
             Self::ReplaceNodes => replace_nodes(mix, world),

@@ -157,10 +157,10 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
 fn options(mix: &Mix) -> String {
     let option = match mix.rollback {
         _ if mix.is_split_campaign => "--splits",
+        _ if mix.procedure.is_some() => "--procedures",
         _ if mix.is_upgrade => "--upgrades",
         _ if mix.joining_regions > 0 => "--regions",
         _ if mix.has_locks => "--locks",
-        _ if mix.procedure.is_some() => "--procedures",
         _ if mix.has_packs => "--packs",
         _ if mix.sale.is_some() => "--tickets",
         _ if mix.departure.is_some() => "--departures",

@@ -96,6 +96,18 @@ async fn put_without_chunk_list(node: &ClusterNode) -> Chunk {
     node.put_object("large", &stored, Consistency::LocalQuorum, Precondition::None)
         .await
         .unwrap();
+    // Skip the time for which the list may be in transit.
+    while node
+        .chunks()
+        .missing_manifests()
+        .await
+        .unwrap()
+        .lost_owners
+        .is_empty()
+    {
+        node.chunks().quarantine.expire_all();
+        tokio::task::yield_now().await;
+    }
     list
 }
 
@@ -110,7 +122,6 @@ async fn assert_readable_with(node: &ClusterNode, list: Chunk) {
 async fn lost_chunk_list_keeps_chunks_that_a_deleted_object_shared() {
     let node = start(2000).await;
     let list = put_without_chunk_list(&node).await;
-    sleep(Duration::from_secs(21)).await;
     node.s3("PUT /photos/r", &[], &content("replica", SIZE))
         .await
         .expect(200);

@@ -225,6 +225,8 @@ async fn rebuild_covers_placements_cold_data_encryption_and_corrupt_entries() {
         stop_nodes(&cluster).await;
         destroy_catalogs(&cluster, replacement).await;
         start_nodes(&cluster).await;
+        // The command skips the download if the file is up to date.
+        fs::remove_file(file).unwrap();
         assert_ne!(
             run(&cluster, &["object", "get", "placed/hot", file]).code,
             Some(0)

@@ -72,7 +72,7 @@ impl Transfers {
     /// Returns the member of `voters` that should lead instead of this node, if any.
     fn successor(&self, now: Tick, raft: &Group, mut voters: Vec<MemberId>) -> Option<MemberId> {
         voters.retain(|voter| *voter != self.consensus.local_id && raft.is_caught_up(*voter));
-        let must_leave = self.partitions.has_stopped_partition(raft.id());
+        let must_leave = self.partitions.has_stopped_partition(raft.id()) || self.health.is_disk_full();
         let state = self.consensus.lock();
         // Leadership would flap on a node with a stopped partition or a full or stalled disk.
         let unhealthy = state.unhealthy_members(now, &self.health);

@@ -176,7 +176,11 @@ impl HealthMonitor {
     /// Returns whether this node's data disk was full at the last check.
     pub(crate) fn is_disk_full(&self) -> bool {
         let inner = self.inner.lock();
-        inner.machine.reasons().iter().any(|reason| reason.starts_with(DISK_FULL_REASON))
+        inner
+            .machine
+            .reasons()
+            .iter()
+            .any(|reason| reason.starts_with(DISK_FULL_REASON))
     }
 
     /// Records a health report from another node.

@@ -13,15 +13,15 @@ use crate::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Super
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval between checks while the disk is full.
 const FULL_DISK_INTERVAL: Duration = Duration::from_secs(3);
-/// Cap on the exponential backoff after failures. Retries are costly because the store may have to
-/// be reopened, which invalidates snapshots.
-const BACKOFF_MAX: Duration = Duration::from_secs(600);
+/// Delay after a failure. Retries are costly because the store may have to be reopened, which
+/// invalidates snapshots, but a full disk is waiting for them.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(10), POLL_INTERVAL);
 
 /// Starts the worker that periodically reclaims space.
 pub(crate) fn start(database: Database, supervisor: &Supervisor) {
     let schedule = Schedule::every(POLL_INTERVAL)
         .first_after(Duration::ZERO)
-        .retry(Backoff::new(POLL_INTERVAL * 2, BACKOFF_MAX));
+        .retry(RETRY);
     supervisor.spawn_worker(Spec::new("reclaim"), schedule, move || {
         Reclaimer(database.clone())
     });

@@ -482,11 +482,13 @@ impl Store for RocksStore {
         // Manual compaction returns no status, so check the background error count, which was zero
         // before.
         let errors = db.property_int_value("rocksdb.background-errors");
+        drop(db);
         if errors.is_ok_and(|count| count == Some(0)) {
-            drop(db);
             return self.compact_deletions();
         }
         self.has_trimmed.store(true, Ordering::Release);
+        // Compacting the deleted rows may make room for the compaction that failed.
+        self.compact_deletions()?;
         Err(StoreError::Engine {
             path: self.dir.clone(),
             detail: "a compaction failed; see db/LOG in the data directory for the cause".to_owned(),

@@ -49,6 +49,8 @@ pub(super) struct Removal {
     search_from: Option<Vec<u8>>,
     rows: Pages,
     conflict_log: Pages,
+    /// Size of the rows that the last step deletes.
+    row_bytes: u64,
     is_done: bool,
     /// Whether the chunks of the rows are released instead of quarantined.
     pub(super) releases_chunks: bool,
@@ -61,6 +63,7 @@ impl Removal {
             search_from: Some(Vec::new()),
             rows: Pages::new(RowKey::partition_range(partition)),
             conflict_log: Pages::new(ConflictLogKey::full_range()),
+            row_bytes: 0,
             is_done: false,
             releases_chunks: false,
         }
@@ -85,6 +88,7 @@ impl Removal {
         while let Some(rows) = self.rows.next_from_store(store, Family::Rows)? {
             let mut last = None;
             for (bytes, row) in rows {
+                self.row_bytes += (bytes.len() + row.len()) as u64;
                 let key = RowKey::decode(&bytes)?;
                 let row = decode_if_has_chunks(&key, &row);
                 update_references(&mut set, &bytes, row.as_ref(), None);
@@ -116,6 +120,7 @@ impl Removal {
         if std::mem::replace(&mut self.is_done, true) {
             return Ok(None);
         }
+        set.add_freed_row_bytes(self.row_bytes);
         let sections = Section::ALL.into_iter();
         for section in sections.filter(|section| *section != Section::ConflictLog) {
             if let Some(range) = range_of(section, self.partition) {

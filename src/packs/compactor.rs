@@ -26,13 +26,15 @@ use crate::packs::survey::{self, Finding};
 use crate::packs::writer::{PackQueue, PackWriter, Queued};
 use crate::packs::{next_scan, sweeper};
 use crate::ports::clock::Clock as _;
-use crate::supervision::{Activity, Failure, Next, Worker, external};
+use crate::supervision::{Activity, Failure, Next, Throttle, Worker, external};
 
 /// Time without progress after which an erasure also rewrites the packs of other custodians.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 
 /// Interval between scans while a node is low on space.
 const URGENT_INTERVAL: Duration = Duration::from_secs(2);
+/// Limits those scans to a fifth of the time.
+const URGENT_THROTTLE: Throttle = Throttle::new(4);
 /// Grace period while a node is low on space. Outlasts a copy of the deleted object that has timed
 /// out, but may still commit.
 const URGENT_GRACE: Duration = Duration::from_millis(2 * limits::REQUEST_TIMEOUT_MS_DEFAULT);
@@ -114,6 +116,17 @@ impl Scan {
             (tally.tiers, tally.moving_bytes, tally.health.lost) = (self.tiers, self.moving_bytes, self.lost);
         }
         *region.stats.reclaimable_packs.lock() = self.reclaimable;
+    }
+
+    /// Returns the delay before the next scan.
+    fn next(&self, interval: Duration, started: Instant) -> Next {
+        let urgent = interval.min(URGENT_INTERVAL);
+        match (self.low_nodes.is_empty(), self.has_worked) {
+            (true, true) => Next::After(interval),
+            (true, false) => next_scan(interval, started, false),
+            (false, true) => Next::After(urgent),
+            (false, false) => Next::After(urgent.max(URGENT_THROTTLE.delay(started))),
+        }
     }
 
     /// Returns whether a pack has a shard on a node that is low on space.
@@ -506,15 +519,8 @@ impl Compactor {
         scan.publish(region);
         let has_written = writer.flush(&mut scan.queue).await?;
         result?;
-        let mut interval = region.options.pack_interval;
-        if !scan.low_nodes.is_empty() {
-            interval = interval.min(URGENT_INTERVAL);
-        }
-        Ok(if scan.has_worked || has_written {
-            Next::After(interval)
-        } else {
-            next_scan(interval, scan_started, false)
-        })
+        scan.has_worked |= has_written;
+        Ok(scan.next(region.options.pack_interval, scan_started))
     }
 
     /// Rewrites or deletes the packs that contain unreferenced chunks of `owners`. Nothing remains

@@ -206,9 +206,11 @@ async fn stripe_regains_redundancy_on_mostly_full_disks() {
     let wait_for_bytes = async |bytes_min: u64| {
         wait_until("only a complete stripe stores the object", async || {
             let status = nodes[0].call("GET", "/v1/cluster/storage", "").await.json();
-            let bytes = |tier: usize| status["tiers"][tier]["physical_bytes"].as_u64();
+            let bytes = status["tiers"][1]["physical_bytes"].as_u64();
             check(
-                bytes(0) == Some(0) && bytes(1) >= Some(bytes_min) && status["degraded_stripes"] == 0,
+                status["tiers"][0]["logical_bytes"] == 0
+                    && bytes >= Some(bytes_min)
+                    && status["degraded_stripes"] == 0,
                 &status,
             )
         })

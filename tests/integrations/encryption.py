@@ -10,7 +10,7 @@ import uuid
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import forensics
-from backups import create_point, flip_byte, manual_backup, read_only_backup, restore
+from backups import create_point, flip_byte, manual_backup, read_only_backup
 from cluster import REGIONS, until
 from harness import MIB, case, check, check_equal, cli, note, request
 from placement import Dataset, call, check_s3_error
@@ -229,7 +229,9 @@ def encryption(sandbox):
     note("restoring the backup into three nodes with another root key")
     clone = sandbox.cluster("clone", KEY_FILES + read_only_backup(**backup), nodes=3, partitions=4, prepare=new_keys)
     cli(clone.nodes[0], "placement", "create", "eu", first.region, "--partitions", 4)
-    restore(clone.nodes[0], "--all")
+    output = cli(clone.nodes[0], "backup", "restore", "--yes", "--all", fails=True)
+    check("placement open eu --force" in output, f"the placement without a backup was not reported: {output}")
+    cli(clone.nodes[0], "placement", "open", "eu", "--force")
     verify_everywhere(clone, secrets)
     check_no_plaintext(clone, secrets)
     check_rolling_conversion(sandbox)

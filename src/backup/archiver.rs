@@ -262,11 +262,22 @@ impl Archiver {
             .collect()
     }
 
+    /// Returns the time of a new round. A slow clock must not date it before existing restore points,
+    /// even though a restart sets steady time back to its last stored value.
+    fn round_time(&self) -> WallTime {
+        let log = &self.backups.log;
+        let latest = log.clock.latest_time();
+        let is_slow = log.clock.now().plus(log.max_clock_drift) < latest;
+        match self.writer.manifest.state.last_round {
+            Some(round) if is_slow => latest.max(round.time.plus(Duration::from_millis(1))),
+            _ => latest,
+        }
+    }
+
     /// Archives the logs up to the current frontier, and extends the restorable range.
     async fn archive_log(&mut self, progress: &Progress) -> Result<(), BackupError> {
         let (log, snapshot_times) = (Arc::clone(&self.backups.log), self.snapshot_times());
-        // A slow clock must not date new changes before existing restore points.
-        let started_at = log.clock.latest_time();
+        let started_at = self.round_time();
         let frontier = log.frontier().await?;
         let mut position = self.writer.manifest.header.cursor.position.clone();
         let mut copy = LogCopy::new(

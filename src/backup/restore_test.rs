@@ -121,7 +121,14 @@ async fn lost_cold_object_is_repaired_although_it_is_cached() {
     run(node, "create").await;
     until(async || node.disk.chunks.ids().is_empty()).await;
     assert!(has_object(node, "k", "cold").await);
-    cold.objects().retain(|_, object| object.len() < 100_000);
+    // The sweeper would notice a deleted pack, and could repair it from the cache before the restore.
+    for pack in cold
+        .objects()
+        .values_mut()
+        .filter(|object| object.len() > 100_000)
+    {
+        *pack = vec![0_u8; pack.len()].into();
+    }
     assert_eq!(
         run(node, "restore?namespace=photos").await,
         json!({"repaired": 1})

@@ -568,3 +568,22 @@ async fn restore_points_continue_while_a_region_is_down() {
     );
     assert_eq!(ok(&cluster, "get copy key").trim(), "first");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for an erasure between two restarts"]
+async fn restore_skips_a_key_that_was_erased_while_the_clock_was_slow() {
+    let cluster = start(1, "region = 'us-east'\ninterval_ms = 500").await;
+    let node = cluster.us();
+    ok(&cluster, "put shop secret 1");
+    let point = create_point(&cluster);
+    node.stop().await;
+    node.start_with(&["--clock-offset-ms=-3600000"]).await;
+    ok(&cluster, "erase key shop secret --yes");
+    node.stop().await;
+    node.start().await;
+    let report = ok(
+        &cluster,
+        &format!("backup restore --namespace shop --at {point} --yes"),
+    );
+    assert!(report.contains("1 skipped_erased"), "{report}");
+}

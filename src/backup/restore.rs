@@ -368,6 +368,9 @@ impl<'a> Restore<'a> {
                 .run(move |image| erasures_after(&image.store, archived))
                 .await?,
         );
+        let recorded = latest
+            .run(|image| erasures_after(&image.store, Hlc::default()))
+            .await?;
         drop(latest);
         let contents = match &request.scope {
             RestoreScope::Cluster { .. } => Contents::Everything,
@@ -381,7 +384,12 @@ impl<'a> Restore<'a> {
         let settings = image.run(Image::settings).await?;
         let resolved = at.min(source.1.header.timeline.newest().unwrap_or_default());
         let erased = image
-            .run(move |image| not_reflected(&image.store, erased, resolved))
+            .run(move |image| {
+                let mut scopes = not_reflected(&image.store, erased, resolved)?;
+                // A slow clock can date an erasure before a restore point that precedes its receipt.
+                scopes.extend(not_reflected(&image.store, recorded, END)?);
+                Ok(scopes)
+            })
             .await?;
         let chunks = ChunkReader::load(source.0, source.1).await?;
         Ok(Self {

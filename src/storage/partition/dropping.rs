@@ -120,6 +120,12 @@ impl Removal {
         if std::mem::replace(&mut self.is_done, true) {
             return Ok(None);
         }
+        Ok(Some(self.last_step()))
+    }
+
+    /// Returns the step that deletes the rows and all other key ranges of the partition.
+    fn last_step(&self) -> WriteSet {
+        let mut set = WriteSet::new();
         set.add_freed_row_bytes(self.row_bytes);
         let sections = Section::ALL.into_iter();
         for section in sections.filter(|section| *section != Section::ConflictLog) {
@@ -132,7 +138,7 @@ impl Removal {
         }
         // This also deletes the join-in-progress marker.
         remove_staged(&mut set, self.partition, Staged::Rows);
-        Ok(Some(set))
+        set
     }
 }
 

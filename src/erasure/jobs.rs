@@ -319,14 +319,17 @@ impl Erasures {
         let counts = &self.counters.erasures;
         // An overdue erasure truncates the log that backups and sinks still need.
         let now = self.clock.passed_time();
-        let ages = pending
-            .iter()
-            .map(|erasure| now.millis_since(erasure.job.requested_at));
+        let age_ms = |erasure: &Erasure| now.millis_since(erasure.job.requested_at);
+        let ages = pending.iter().map(age_ms);
         counts
             .oldest_age_ms
             .store(ages.max().unwrap_or(0), Ordering::Relaxed);
         counts.pending.store(pending.len() as u64, Ordering::Relaxed);
         let truncating = pending.iter().filter(|erasure| !self.has_compacted(erasure));
+        let truncating_age_ms = truncating.clone().map(age_ms).max().unwrap_or(0);
+        counts
+            .truncating_age_ms
+            .store(truncating_age_ms, Ordering::Relaxed);
         counts
             .truncating
             .store(truncating.count() as u64, Ordering::Relaxed);

@@ -71,7 +71,7 @@ impl Holds {
             (false, true) => None,
         });
         let is_erasure_overdue =
-            is_erasing && erasures.oldest_age_ms.load(Ordering::Relaxed) > ERASURE_DELAY_MS_MAX;
+            is_erasing && erasures.truncating_age_ms.load(Ordering::Relaxed) > ERASURE_DELAY_MS_MAX;
         // A consumer that keeps storing an old cursor does not count as stalled.
         let age_max = Duration::from_millis(if is_erasure_overdue {
             ERASURE_DELAY_MS_MAX

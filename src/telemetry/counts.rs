@@ -146,6 +146,8 @@ pub struct ErasureCounts {
     pub pending: AtomicU64,
     /// Pending erasures that may still have to truncate this region's logs.
     pub truncating: AtomicU64,
+    /// Age of the oldest erasure that is counted in `truncating`, or 0.
+    pub truncating_age_ms: AtomicU64,
     /// Time since the oldest pending erasure was requested, or 0.
     pub oldest_age_ms: AtomicU64,
     /// Rows that this node deleted as a partition leader.

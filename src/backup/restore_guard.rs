@@ -1,6 +1,8 @@
 //! Keeps a placement closed while its data is missing, and reports unfinished restores and
 //! placements without a backup (decision 0099).
 
+use std::sync::atomic::Ordering;
+
 use crate::backup::error::BackupError;
 use crate::backup::manifest::Manifest;
 use crate::backup::placement::check_source;
@@ -30,6 +32,12 @@ impl Backups {
     /// Returns the health condition of an engine that is waiting for its data.
     pub(super) fn unrestored_condition(&self) -> Option<Condition> {
         self.check_restored().err()?;
+        // A follower can apply the global expectation before its own engine's confirmation.
+        let may_lag = self.scope.placement.is_some() && self.raft.is_some() && !self.is_leader();
+        let restore = &self.namespaces.restore;
+        if may_lag && !restore.is_closure_confirmed.load(Ordering::Relaxed) {
+            return None;
+        }
         let alternative = self
             .scope
             .name()
@@ -43,6 +51,19 @@ impl Backups {
                 alternative.unwrap_or_default()
             ),
         })
+    }
+
+    /// Catches up with the leader if this engine is closed, and records whether it remains closed.
+    pub(super) async fn confirm_closure(&self) {
+        let was_closed = self.check_restored().is_err();
+        if was_closed {
+            let replicas = &self.jobs.iam.executor.replicas;
+            // Without a leader, the local state is the best available evidence.
+            let _ = replicas.catch_up_with_configuration(&Namespace::iam()).await;
+        }
+        let is_closed = was_closed && self.check_restored().is_err();
+        let restore = &self.namespaces.restore;
+        restore.is_closure_confirmed.store(is_closed, Ordering::Relaxed);
     }
 
     pub(super) fn report_uncovered_placements(&self) {

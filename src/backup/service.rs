@@ -289,6 +289,7 @@ impl Backups {
 
     async fn guard(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
         self.report_uncovered_placements();
+        self.confirm_closure().await;
         if self.is_leader() {
             self.protect_placement().await.map_err(external)?;
         }

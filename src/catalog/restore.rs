@@ -29,6 +29,8 @@ pub struct RestoreState {
     is_required: AtomicBool,
     /// Set in a placement's engine. It is lost together with the placement's data.
     has_data: AtomicBool,
+    /// Set if this engine was still closed after it had caught up with its leader.
+    pub(crate) is_closure_confirmed: AtomicBool,
     /// Set in the global engine to the placements that must not serve requests without their data.
     expected: RwLock<BTreeSet<PlacementId>>,
 }

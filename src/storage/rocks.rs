@@ -261,16 +261,7 @@ impl RocksStore {
         if number("rocksdb.background-errors")?.unwrap_or(0) == 0 {
             return Ok(());
         }
-        // During a write stall, a flush waits for compactions that may never run.
-        let is_stalled = number("rocksdb.is-write-stopped")?.unwrap_or(0) != 0
-            || number("rocksdb.actual-delayed-write-rate")?.unwrap_or(0) != 0
-            // A flush also waits if one more file would cause a stall.
-            || Family::ALL.into_iter().any(|family| {
-                let files = db.property_value_cf(handle(&db, family), "rocksdb.num-files-at-level0");
-                let files = files.ok().flatten().and_then(|files| files.trim().parse::<u32>().ok());
-                files.is_some_and(|files| files + 1 >= SLOWDOWN_FILES)
-            });
-        if !is_stalled {
+        if !is_near_stall(&db) {
             // Flush first, because unflushed WAL data would need its space a second time during the
             // reopen.
             for family in Family::ALL {
@@ -302,11 +293,19 @@ impl RocksStore {
             self.engine()
                 .is_ok_and(|db| self.deletions.can_free_rows(&db, free_bytes))
         };
-        let compacted = if self.is_full() && (can_free_rows() || has_large_log()) {
+        let is_urgent = self.is_full() && (can_free_rows() || has_large_log());
+        if is_urgent {
             self.clear_out_of_space_state()?;
-            self.deletions.compact_full_disk(&*self.engine()?, free_bytes)
+        }
+        let db = self.engine()?;
+        // Automatic compactions are due in this state, and a later call continues after them.
+        if is_near_stall(&db) {
+            return Ok(());
+        }
+        let compacted = if is_urgent {
+            self.deletions.compact_full_disk(&db, free_bytes)
         } else {
-            self.deletions.compact(&*self.engine()?, free_bytes)
+            self.deletions.compact(&db, free_bytes)
         };
         self.reserve.invalidate_reading();
         compacted.map_err(|error| rocks_errors::from_read(&self.dir, &error))
@@ -511,6 +510,23 @@ impl Drop for RocksStore {
         // Release the database lock before returning, so that the directory can be reopened.
         drop(wait_until_unshared(db));
     }
+}
+
+/// Returns whether a flush may wait for compactions, which never finish on a full disk.
+fn is_near_stall(db: &DB) -> bool {
+    let is_set = |property: &str| matches!(db.property_int_value(property), Ok(Some(1..)));
+    // A flush also waits if its file would cause a stall, and a manual compaction flushes again.
+    let has_many_files = |family: Family| {
+        let files = db.property_value_cf(handle(db, family), "rocksdb.num-files-at-level0");
+        let files = files
+            .ok()
+            .flatten()
+            .and_then(|files| files.trim().parse::<u32>().ok());
+        files.is_some_and(|files| files + 2 >= SLOWDOWN_FILES)
+    };
+    is_set("rocksdb.is-write-stopped")
+        || is_set("rocksdb.actual-delayed-write-rate")
+        || Family::ALL.into_iter().any(has_many_files)
 }
 
 /// Extracts a count from RocksDB statistics of the form `name: count, …`.

@@ -274,7 +274,7 @@ async fn convert_to_multi_node(identity: &Identity, ports: &NodePorts) -> Result
 }
 
 /// Returns whether the store contains anything besides the node identity, bootstrap state, region
-/// list, fenced nodes, steady time and resync markers.
+/// list, fenced nodes, steady time, resync markers and the index of its object disks.
 fn holds_data(store: &dyn Store) -> Result<bool, StartError> {
     let (bootstrap, regions, fenced) = (meta::bootstrap(), meta::region_list(), meta::fenced());
     let time = meta::steady_time();
@@ -282,6 +282,11 @@ fn holds_data(store: &dyn Store) -> Result<bool, StartError> {
     let node_keys = BTreeSet::from(node_keys.map(|key| (Family::Meta, key)));
     let mut found = false;
     for family in Family::ALL {
+        // A replacement node indexes its adopted disks before it joins. Counting that index would
+        // make the node found a second region instead.
+        if matches!(family, Family::Chunks | Family::References) {
+            continue;
+        }
         // 64 bytes of 0xff sort after every key, because keys start with a tag, a partition number
         // or a hash.
         store.scan(family, b"", &[0xff; 64], &mut |key, _| {

@@ -96,6 +96,19 @@ async fn stop(nodes: Vec<(Joined, Arc<NodePorts>)>) {
 }
 
 #[tokio::test]
+async fn node_with_only_adopted_chunks_does_not_found_a_region() {
+    let cluster = region_with(3).prepare();
+    let identity = cluster.identify("eu-3", at(101));
+    let ports = cluster.open_ports("eu-3");
+    let mut set = WriteSet::new();
+    set.put(Family::Chunks, b"segment", b"");
+    ports.store.write(&[set], Durability::Synced).unwrap();
+    let state = prepare_store(&cluster.config, &identity, &ports, 3).await.unwrap();
+    assert!(matches!(state, BootstrapState::NoRecord(_)));
+    assert!(!is_synced(ports.store.as_ref(), REGION_GROUP.first).unwrap());
+}
+
+#[tokio::test]
 async fn bootstrapped_nodes_share_record_and_restart_independently() {
     let mut cluster = region_with(3).prepare();
     let mut first = start(&cluster, "eu-1", 101);

@@ -66,6 +66,23 @@ impl Backups {
         restore.is_closure_confirmed.store(is_closed, Ordering::Relaxed);
     }
 
+    /// Reports the backups whose region has left the cluster, and can no longer report them itself.
+    pub(super) fn report_removed_writers(&self) {
+        if self.scope.placement.is_some() {
+            return;
+        }
+        for config in &self.configs {
+            let name = config.name;
+            let condition = self.removed_writer(config).map(|region| Condition {
+                subject: Subject::Backups,
+                severity: Severity::AtRisk,
+                summary: format!("backup {name} is not being written, because region {region} was removed"),
+                remedy: "set the backup's region in regions.toml to an active region".to_owned(),
+            });
+            self.conditions.set(&format!("removed-writer/{name}"), condition);
+        }
+    }
+
     pub(super) fn report_uncovered_placements(&self) {
         let is_backed_up = self.configs.iter().any(|config| config.region.is_some());
         let uncovered: Vec<String> = self

@@ -31,7 +31,7 @@ use crate::coordinator::region_log::RegionLog;
 use crate::health::conditions::Conditions;
 use crate::model::binding::location_name;
 use crate::model::errors::RegionError;
-use crate::model::ids::{BackupName, Namespace};
+use crate::model::ids::{BackupName, Namespace, RegionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementName;
 use crate::model::region_list::MemberState;
@@ -133,10 +133,17 @@ impl Backups {
         ))
     }
 
-    /// Returns the reason why a placement's backup cannot run. Placements change at runtime, so
+    /// Returns the reason why a backup cannot run. Regions and placements change at runtime, so
     /// this cannot be checked when `regions.toml` is parsed.
     pub(crate) fn misconfiguration(&self, config: &BackupConfig) -> Option<String> {
-        let (backup, name) = (config.name, config.placement?);
+        let backup = config.name;
+        if let Some(region) = self.removed_writer(config) {
+            return Some(format!(
+                "backup {backup} is not being written, because region {region} was removed: set its \
+                 region in regions.toml to one from `atoll region list`"
+            ));
+        }
+        let name = config.placement?;
         if !self.placements.exists(name) {
             return Some(format!(
                 "backup {backup} is configured for placement {name}, which does not exist: create it \
@@ -150,6 +157,13 @@ impl Backups {
             "backup {backup} is not being written, because {region} is not an active region of \
              placement {name}: set its region to one from `atoll placement list`"
         ))
+    }
+
+    /// Returns the region that should write a backup, if that region has left the cluster.
+    pub(super) fn removed_writer(&self, config: &BackupConfig) -> Option<RegionId> {
+        let region = config.region?;
+        let state = self.scope.global_peers.list().state(&region)?;
+        (!state.is_linked()).then_some(region)
     }
 
     /// Returns the placements that no backup is being written for.
@@ -289,6 +303,7 @@ impl Backups {
 
     async fn guard(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
         self.report_uncovered_placements();
+        self.report_removed_writers();
         self.confirm_closure().await;
         if self.is_leader() {
             self.protect_placement().await.map_err(external)?;

@@ -570,6 +570,15 @@ async fn restore_points_continue_while_a_region_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "decommissions a region"]
+async fn backup_of_a_removed_region_is_reported() {
+    let cluster = start(2, "region = 'eu-west'").await;
+    ok(&cluster, "region decommission eu-west");
+    wait_for_output(&cluster, "status", "backup main is not being written").await;
+    run(&cluster, "backup create").expect(1).expect_stderr(&["was removed"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for an erasure between two restarts"]
 async fn restore_skips_a_key_that_was_erased_while_the_clock_was_slow() {
     let cluster = start(1, "region = 'us-east'\ninterval_ms = 500").await;

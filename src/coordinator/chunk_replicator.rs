@@ -27,6 +27,10 @@ use crate::topology::peer_regions::PeerRegions;
 use crate::wire::requests::{ChunkRequest, PeerRequest, decode_response};
 
 const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
+/// Timeout for storing a chunk on another node. Up to [`limits::STORED_CHUNKS_MAX`] transfers share
+/// the link and finish together, so a short timeout would fail all of them on a busy node. It is
+/// below the 60 seconds after which S3 clients give up. A lost connection fails the transfer sooner.
+const STORE_TIMEOUT: Duration = Duration::from_secs(50);
 /// Maximum number of nodes to try per remote region when fetching a chunk. The partition leader is
 /// tried first, because the other nodes may not have received the chunk from the leader yet.
 const SOURCES_PER_REGION_MAX: usize = 3;
@@ -312,8 +316,8 @@ impl ChunkReplicator {
                     if node == local {
                         return this.local_chunks.store_uploaded_chunk(chunk).await;
                     }
-                    let source = ChunkSource::Node(node);
-                    this.send_chunk_request::<ChunkId>(&source, request).await
+                    let connection = this.connection_to(&ChunkSource::Node(node))?;
+                    decode(query::send_request(connection.as_ref(), request, STORE_TIMEOUT).await)
                 };
                 let grace_period = async {
                     result_tx.closed().await;

@@ -103,7 +103,9 @@ async fn node_with_only_adopted_chunks_does_not_found_a_region() {
     let mut set = WriteSet::new();
     set.put(Family::Chunks, b"segment", b"");
     ports.store.write(&[set], Durability::Synced).unwrap();
-    let state = prepare_store(&cluster.config, &identity, &ports, 3).await.unwrap();
+    let state = prepare_store(&cluster.config, &identity, &ports, 3)
+        .await
+        .unwrap();
     assert!(matches!(state, BootstrapState::NoRecord(_)));
     assert!(!is_synced(ports.store.as_ref(), REGION_GROUP.first).unwrap());
 }

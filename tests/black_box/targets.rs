@@ -575,7 +575,9 @@ async fn backup_of_a_removed_region_is_reported() {
     let cluster = start(2, "region = 'eu-west'").await;
     ok(&cluster, "region decommission eu-west");
     wait_for_output(&cluster, "status", "backup main is not being written").await;
-    run(&cluster, "backup create").expect(1).expect_stderr(&["was removed"]);
+    run(&cluster, "backup create")
+        .expect(1)
+        .expect_stderr(&["was removed"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

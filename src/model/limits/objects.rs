@@ -120,7 +120,7 @@ pub const FETCHED_CHUNKS_MAX: usize = READ_CHUNKS_MAX / 4;
 /// Number of chunks of one object read concurrently. The next chunk is read while the current chunk
 /// is sent.
 pub const READ_AHEAD_CHUNKS: usize = 2;
-/// Timeout for storing a chunk on another node, and for a chunk download that makes no progress.
+/// Timeout for a query about chunks or a pack request, and for a chunk download that stalls.
 pub const CHUNK_TIMEOUT_MS: u64 = 10_000;
 /// Maximum number of missing chunks that a node tracks, using 8 MiB. The node scans for the rest
 /// once these have been fetched or found to be unavailable.

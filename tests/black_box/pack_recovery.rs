@@ -274,6 +274,7 @@ async fn old_objects_survive_the_restore_of_a_majority_of_the_data_directories()
     stop_nodes(&cluster).await;
 
     for node in restored {
+        fs::remove_dir_all(node.data()).unwrap();
         node.set_data(&node.data().with_extension("snapshot"));
     }
     join_all(restored.iter().map(|node| node.start())).await;

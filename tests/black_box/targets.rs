@@ -215,7 +215,9 @@ async fn unconfirmed_owner_deletes_no_cold_data() {
     };
     ok(&store, &format!("object rm external/{}", find("/owner").unwrap()));
     // An erasure waits until the backup has archived it.
-    cluster.us().edit_config(|text| text.replace("interval_ms = 3600000", "interval_ms = 500"));
+    cluster
+        .us()
+        .edit_config(|text| text.replace("interval_ms = 3600000", "interval_ms = 500"));
     cluster.us().start().await;
     ok(&cluster, "erase key data old --yes --no-wait");
     wait_for_output(&cluster, "storage status", "1 cold object").await;

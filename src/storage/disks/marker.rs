@@ -38,7 +38,7 @@ pub struct DiskOwner {
     pub has_peers: bool,
 }
 
-/// Returns a line of a disk's owner file: the node is in line 0, and the data key in line 1.
+/// Returns a line of a disk's owner file: the node (0), its data key (1) or its data directory (2).
 fn owner_line(disk: &Path, line: usize) -> Option<String> {
     let text = fs::read_to_string(disk.join(OWNER_FILE)).ok()?;
     text.lines()
@@ -119,8 +119,8 @@ pub(super) struct Marker {
     volume: Option<PathBuf>,
     /// `None` if the node is not running.
     node: Option<DiskOwner>,
-    /// The wrapped data key in the data directory.
-    key_file: PathBuf,
+    /// The data directory.
+    data: PathBuf,
 }
 
 impl Marker {
@@ -190,13 +190,27 @@ impl Marker {
             _ => write_atomically(disk, name, bytes),
         };
         if owner.data_key.is_some() {
-            let wrapped = fs::read(&self.key_file)?;
+            let wrapped = fs::read(self.data.join(DATA_KEY_FILE))?;
             // A truncated file must not replace an intact copy.
             serde_json::from_slice::<serde_json::Value>(&wrapped)?;
             update(DATA_KEY_COPY, &wrapped)?;
         }
         let data_key = owner.data_key.as_deref().unwrap_or_default();
-        update(OWNER_FILE, format!("{}\n{data_key}\n", owner.node).as_bytes())
+        let data = self.data.canonicalize()?;
+        let text = format!("{}\n{data_key}\n{}\n", owner.node, data.display());
+        update(OWNER_FILE, text.as_bytes())
+    }
+
+    /// Returns the data directory that last used `disk`, if that directory still lists the disk and
+    /// this node runs on a copy of that directory.
+    fn original_directory(&self, disk: &Path) -> Option<PathBuf> {
+        self.verify(disk).ok()?;
+        let previous = PathBuf::from(owner_line(disk, 2)?);
+        let registry = Registry::load(&previous).ok()?;
+        let is_copy = registry.id == self.owner && !is_same_directory(&previous, &self.data);
+        let markers = registry.markers();
+        let lists_disk = markers.iter().any(|(path, _)| is_same_directory(path, disk));
+        (is_copy && lists_disk).then_some(previous)
     }
 
     /// Rejects a disk whose data this node cannot decrypt.
@@ -224,6 +238,13 @@ impl Marker {
         let mut file = tempfile::tempfile_in(disk)?;
         file.write_all(&[0; 4096])?;
         file.sync_data()
+    }
+}
+
+fn is_same_directory(first: &Path, second: &Path) -> bool {
+    match (fs::metadata(first), fs::metadata(second)) {
+        (Ok(first), Ok(second)) => first.dev() == second.dev() && first.ino() == second.ino(),
+        _ => false,
     }
 }
 
@@ -283,7 +304,7 @@ impl Registry {
             owner,
             volume,
             node: self.node.clone(),
-            key_file: self.data.join(DATA_KEY_FILE),
+            data: self.data.clone(),
         };
         (self.data.join(disk), marker)
     }
@@ -306,6 +327,7 @@ impl Registry {
             let _ = fs::create_dir_all(self.data.join(path));
         }
         self.check_overlaps(configured)?;
+        self.check_originals(configured)?;
         if self.id.is_empty() && !new.is_empty() {
             // Stored first, so that a crash cannot leave markers with an unknown owner.
             self.id = HEXLOWER.encode(&random_bytes::<16>());
@@ -333,6 +355,22 @@ impl Registry {
         Ok(configured.iter().map(|disk| self.marker(&disk.path)).collect())
     }
 
+    /// Rejects a disk that a copied data directory would share with its stopped original.
+    fn check_originals(&self, configured: &[DiskConfig]) -> Result<(), DiskError> {
+        for disk in configured {
+            let (path, marker) = self.marker(&disk.path);
+            if let Some(original) = marker.original_directory(&path) {
+                let reason = format!(
+                    "it belongs to {}, and this data directory is a copy: list a copy of the disk, or \
+                     rename that directory if the copy replaces it",
+                    original.display()
+                );
+                return Err(DiskError::Unusable { path, reason });
+            }
+        }
+        Ok(())
+    }
+
     /// Rejects a configuration that omits a mounted disk with object data.
     fn check_removals(&self, configured: &[DiskConfig]) -> Result<(), DiskError> {
         let kept: Vec<PathBuf> = configured
@@ -341,7 +379,8 @@ impl Registry {
             .collect();
         for (path, marker) in self.markers() {
             let is_removed = path.canonicalize().is_ok_and(|path| !kept.contains(&path));
-            if is_removed && marker.verify(&path).is_ok() && has_object_data(&path) {
+            let is_own = marker.verify(&path).is_ok() && marker.original_directory(&path).is_none();
+            if is_removed && is_own && has_object_data(&path) {
                 return Err(DiskError::NotDrained(path));
             }
         }
@@ -398,5 +437,44 @@ impl Registry {
         let is_dedicated =
             |volume: &PathBuf| volume.parent().is_some() && Some(volume) != mount_point(&self.data).as_ref();
         Ok(mount_point(&path).filter(is_dedicated))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::storage_class::Tier;
+
+    fn start(data: &Path, disk: &Path) -> Result<(), DiskError> {
+        let owner = DiskOwner {
+            node: "cluster/us/us-1".to_owned(),
+            data_key: None,
+            has_peers: false,
+        };
+        let config = DiskConfig {
+            path: disk.to_owned(),
+            class: Tier::Hot,
+            is_draining: false,
+        };
+        for (path, marker) in Registry::load(data)?.update(&[config], Some(owner))? {
+            marker.label(&path).unwrap();
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn copy_cannot_use_a_disk_while_the_original_exists() {
+        let root = tempfile::tempdir().unwrap();
+        let [original, copy, disk] = ["original", "copy", "disk"].map(|name| root.path().join(name));
+        for directory in [&original, &copy, &disk] {
+            fs::create_dir(directory).unwrap();
+        }
+        start(&original, &disk).unwrap();
+        fs::copy(original.join(REGISTRY_FILE), copy.join(REGISTRY_FILE)).unwrap();
+        let error = start(&copy, &disk).unwrap_err().to_string();
+        assert!(error.contains("this data directory is a copy"), "{error}");
+        start(&original, &disk).unwrap();
+        fs::rename(&original, root.path().join("replaced")).unwrap();
+        start(&copy, &disk).unwrap();
     }
 }

@@ -97,14 +97,7 @@ impl DnsServeArgs {
         }
         let mut server = DnsServer::start(zone, &self.listen, self.status_listen).await?;
         tracing::info!(listen = ?self.listen, status = %self.status_listen, "serving DNS");
-        loop {
-            let signal = tokio::select! {
-                signal = signals.next() => signal,
-                () = server.failed() => return Err("a task of the name server failed: restart the server".into()),
-            };
-            if signal != ServerSignal::HangUp {
-                return Ok(());
-            }
+        while signals.next().await == ServerSignal::HangUp {
             match self.load() {
                 Ok(zone) => {
                     server.reload(zone).await;
@@ -116,6 +109,7 @@ impl DnsServeArgs {
                 }
             }
         }
+        Ok(())
     }
 }
 

@@ -13,8 +13,9 @@ use crate::api::s3::S3Port;
 use crate::api::test_client::exchange;
 use crate::catalog::dns_drains::DnsDrain;
 use crate::config::ClusterConfig;
-use crate::dns::{DnsError, Zone};
+use crate::dns::{DnsError, DnsServer, Zone};
 use crate::node::test_cluster::{TestCluster, until};
+use crate::supervision::{ActivityState, ActivityStatus};
 
 const CONFIG: &str = "cluster = 'c'
 region = [
@@ -317,6 +318,27 @@ fn malformed_messages_get_a_valid_response_unless_they_are_responses() {
         }
         check(&message);
     });
+}
+
+#[tokio::test]
+async fn crashed_tasks_restart_and_discard_their_probe_results() {
+    let zone = load(&CONFIG.replace("192.0.2.", "127.0.0.")).unwrap();
+    let address = "127.0.0.1:0".parse().unwrap();
+    let server = DnsServer::start(zone, &[address], address).await.unwrap();
+    let zone = server.shared.zone();
+    let registry = server.supervisor.registry();
+    let is_running = |task: &ActivityStatus| task.state == ActivityState::Running;
+    until(async || registry.snapshot().iter().all(is_running)).await;
+    probe(&zone, US, &[true; 10]);
+    assert_eq!(registry.snapshot().len(), 6, "three listeners and three probes");
+    for task in registry.snapshot() {
+        assert!(registry.inject_panic(&task.path));
+    }
+    let has_restarted = |task: &ActivityStatus| is_running(task) && task.restarts == 1;
+    until(async || registry.snapshot().iter().all(has_restarted)).await;
+    assert!(registry.uninjected_crashes().is_empty());
+    zone.router.publish();
+    assert!(zone.router.status()[US].healthy_addresses.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,16 +13,16 @@ use tokio::net::TcpListener;
 use crate::api::v1::cluster::dns::ProbedRegion;
 use crate::dns::server::Shared;
 use crate::node::metrics_page::{Page, label};
+use crate::supervision::Failure;
 
-pub(super) async fn serve(listener: TcpListener, shared: Arc<Shared>) {
+pub(super) async fn serve(listener: Arc<std::net::TcpListener>, shared: Arc<Shared>) -> Result<(), Failure> {
+    let listener = TcpListener::from_std(listener.try_clone()?)?;
     let live = || async { Json(json!({"state": "live", "reasons": []})) };
     let routes = Router::new()
         .route("/health/live", get(live))
         .route("/status", get(status))
         .route("/metrics", get(metrics));
-    if let Err(error) = axum::serve(listener, routes.with_state(shared)).await {
-        tracing::error!(%error, "the status listener failed");
-    }
+    Ok(axum::serve(listener, routes.with_state(shared)).await?)
 }
 
 async fn status(State(shared): State<Arc<Shared>>) -> Json<Vec<ProbedRegion>> {

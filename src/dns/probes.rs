@@ -39,6 +39,22 @@ pub(super) struct Health {
     pub(super) error: Option<String>,
 }
 
+/// Marks the addresses of an endpoint as down when its probes stop, because the last results would
+/// become outdated. The next probe of any endpoint publishes the change.
+pub(super) struct DownOnDrop<'a>(pub(super) &'a Endpoint);
+
+impl Drop for DownOnDrop<'_> {
+    fn drop(&mut self) {
+        for health in self.0.state.lock().addresses.values_mut() {
+            *health = Health {
+                is_up: false,
+                streak: 0,
+                error: Some("the probe crashed and is restarting: check the name server's log".to_owned()),
+            };
+        }
+    }
+}
+
 /// The body of `/health/region`.
 #[derive(Deserialize)]
 struct Report {

@@ -15,11 +15,12 @@ use hickory_server::proto::op::ResponseCode;
 use parking_lot::{Mutex, RwLock};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::dns::probes::DownOnDrop;
 use crate::dns::{DnsError, Zone, monitoring};
+use crate::supervision::{Activity, Failure, Spec, Supervisor};
 
 /// A query has one name of up to 255 bytes, and options such as padding.
 const QUERY_BYTES_MAX: usize = 4096;
@@ -38,9 +39,10 @@ pub(super) struct Shared {
 
 /// A running name server. Dropping the value stops the server.
 pub(crate) struct DnsServer {
-    shared: Arc<Shared>,
-    listeners: JoinSet<()>,
-    monitors: JoinSet<()>,
+    pub(super) shared: Arc<Shared>,
+    pub(super) supervisor: Supervisor,
+    /// The probes of the current zone.
+    monitors: Supervisor,
 }
 
 impl DnsServer {
@@ -51,24 +53,28 @@ impl DnsServer {
         status: SocketAddr,
     ) -> Result<Self, DnsError> {
         let zone = Arc::new(zone);
-        let monitors = monitor(&zone).await;
+        let supervisor = Supervisor::root("dns");
+        let monitors = monitor(&supervisor, &zone).await;
         let shared = Arc::new(Shared {
             zone: RwLock::new(zone),
             queries: Mutex::default(),
         });
         let cannot_listen = |address| move |source| DnsError::Listen { address, source };
-        let mut listeners = JoinSet::new();
+        // The sockets outlive their tasks, so queries queue up while a task restarts.
         for &address in listen {
             let udp = UdpSocket::bind(address).await.map_err(cannot_listen(address))?;
             let tcp = TcpListener::bind(address).await.map_err(cannot_listen(address))?;
-            listeners.spawn(Arc::clone(&shared).serve_udp(udp));
-            listeners.spawn(Arc::clone(&shared).serve_tcp(tcp));
+            let udp = (Arc::clone(&shared), Arc::new(udp));
+            supervisor.spawn_task(Spec::new("udp").key(address), udp, |(shared, socket), _| shared.serve_udp(socket));
+            let tcp = (Arc::clone(&shared), Arc::new(tcp));
+            supervisor.spawn_task(Spec::new("tcp").key(address), tcp, |(shared, listener), _| shared.serve_tcp(listener));
         }
         let http = TcpListener::bind(status).await.map_err(cannot_listen(status))?;
-        listeners.spawn(monitoring::serve(http, Arc::clone(&shared)));
+        let http = Arc::new(http.into_std().map_err(cannot_listen(status))?);
+        supervisor.spawn_task(Spec::new("status"), (http, Arc::clone(&shared)), |(listener, shared), _| monitoring::serve(listener, shared));
         Ok(Self {
             shared,
-            listeners,
+            supervisor,
             monitors,
         })
     }
@@ -77,28 +83,27 @@ impl DnsServer {
     pub(crate) async fn reload(&mut self, zone: Zone) {
         let zone = Arc::new(zone);
         zone.router.inherit(&self.shared.zone().router);
-        self.monitors = monitor(&zone).await;
+        let monitors = monitor(&self.supervisor, &zone).await;
         *self.shared.zone.write() = zone;
-    }
-
-    /// Completes if a task has stopped. The process must then exit, so that resolvers switch to
-    /// another name server instead of receiving outdated addresses.
-    pub(crate) async fn failed(&mut self) {
-        tokio::select! {
-            _ = self.listeners.join_next() => {}
-            _ = self.monitors.join_next() => {}
-        }
+        // Stopping the previous probes marks their addresses as down, so it must come last.
+        std::mem::replace(&mut self.monitors, monitors).stop().await;
     }
 }
 
-async fn monitor(zone: &Arc<Zone>) -> JoinSet<()> {
+async fn monitor(supervisor: &Supervisor, zone: &Arc<Zone>) -> Supervisor {
     zone.router.warm_up().await;
-    let mut monitors = JoinSet::new();
-    for index in 0..zone.router.endpoints.len() {
-        let zone = Arc::clone(zone);
-        monitors.spawn(async move { zone.router.monitor(index).await });
+    let monitors = supervisor.unnamed_subtree();
+    for (index, endpoint) in zone.router.endpoints.iter().enumerate() {
+        let spec = Spec::new("probe").key(&endpoint.address);
+        monitors.spawn_task(spec, (Arc::clone(zone), index), monitor_endpoint);
     }
     monitors
+}
+
+async fn monitor_endpoint((zone, index): (Arc<Zone>, usize), _: Activity) -> Result<(), Failure> {
+    let _guard = DownOnDrop(&zone.router.endpoints[index]);
+    zone.router.monitor(index).await;
+    Ok(())
 }
 
 impl Shared {
@@ -124,7 +129,7 @@ impl Shared {
         outcome.ok()?.map(|(_, response)| response)
     }
 
-    async fn serve_udp(self: Arc<Self>, socket: UdpSocket) {
+    async fn serve_udp(self: Arc<Self>, socket: Arc<UdpSocket>) -> Result<(), Failure> {
         let mut buffer = vec![0; QUERY_BYTES_MAX];
         loop {
             // An error affects one datagram, whose source may be forged. Resolvers retry.
@@ -136,7 +141,7 @@ impl Shared {
         }
     }
 
-    async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
+    async fn serve_tcp(self: Arc<Self>, listener: Arc<TcpListener>) -> Result<(), Failure> {
         let mut connections: VecDeque<AbortOnDropHandle<()>> = VecDeque::new();
         loop {
             let Ok((mut stream, source)) = listener.accept().await else {

@@ -2,11 +2,12 @@
 //!
 //! Steady time advances with the monotonic clock and is stored across restarts. It follows a jump
 //! of the wall clock only when a second machine confirms the jump. A node without peers cannot
-//! distinguish downtime from a wrong clock, so it follows a jump after a waiting period.
+//! distinguish downtime from a wrong clock, so it follows a jump after a waiting period. A
+//! jump into the far future always needs the waiting period.
 
 use std::time::Duration;
 
-use crate::model::hlc::WallTime;
+use crate::model::hlc::{WallTime, check_time};
 use crate::model::lock::DAY;
 use crate::model::tick::Tick;
 
@@ -16,6 +17,15 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 pub const STEP_MAX: Duration = Duration::from_secs(180);
 /// Longest waiting period, in days. The period equals the jump, but lasts at least one day.
 const WAIT_DAYS_MAX: u32 = 7;
+/// The start of 2026. An earlier steady time comes from a clock that had not been set.
+const PLAUSIBLE_FROM: WallTime = WallTime::from_millis(1_767_225_600_000);
+
+/// Returns whether `reading` is so far ahead of `steady` that nodes with correct clocks would
+/// reject its timestamps. Timestamps never decrease, so a node must not use such a reading.
+#[must_use]
+pub fn is_far_future(steady: WallTime, reading: WallTime) -> bool {
+    steady >= PLAUSIBLE_FROM && check_time(steady, reading).is_err()
+}
 
 /// The support that a wall clock reading has among the known clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +70,11 @@ impl SteadyTime {
         let elapsed = tick.duration_since(self.tick);
         let time = self.checkpoint.time.plus(elapsed);
         let jump = Duration::from_micros(time.as_micros().abs_diff(reading.as_micros()));
+        let support = match support {
+            // The machines may share a faulty time server.
+            Support::Confirmed if is_far_future(time, reading) => Support::Alone,
+            other => other,
+        };
         let waited = match support {
             Support::Alone => self.checkpoint.waited.saturating_add(elapsed),
             Support::Confirmed | Support::Disputed => Duration::ZERO,

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::model::health::{clock_offset_ms, median_ms};
 use crate::model::hlc::WallTime;
 use crate::model::mutation::{self, Mutation};
-use crate::model::steady_time::{Checkpoint, STEP_MAX, SteadyTime, Support};
+use crate::model::steady_time::{Checkpoint, STEP_MAX, SteadyTime, Support, is_far_future};
 use crate::model::tick::Tick;
 
 /// A physical clock. Wall time may jump in either direction, so only the hybrid logical clock may
@@ -177,7 +177,8 @@ impl ClusterClock {
 
     /// Recomputes cluster time from the clocks of the region's other nodes (`nodes_ms`) and of the
     /// other regions (`regions_ms`). Each clock is given as an offset from local monotonic time.
-    /// Every region counts once toward the median, regardless of its size.
+    /// Every region counts once toward the median, regardless of its size. Steady time replaces a
+    /// median that is in the [far future](is_far_future).
     ///
     /// Returns how far the local clock is ahead of the median, in milliseconds.
     pub fn synchronize(
@@ -201,12 +202,17 @@ impl ClusterClock {
         } else {
             cluster_ms.saturating_mul(1000)
         };
-        self.offset_micros.store(offset_micros, Ordering::Relaxed);
         let support = support_for(cluster_ms, &[nodes_ms, regions_ms].concat());
-        steady.observe(time_at(tick, offset_micros), tick, support);
+        let reading = time_at(tick, offset_micros);
+        steady.observe(reading, tick, support);
         let steady_micros = steady.checkpoint.time.as_micros().wrapping_sub(tick.as_micros());
         self.steady_offset_micros
             .store(steady_micros.cast_signed(), Ordering::Relaxed);
+        if is_far_future(steady.checkpoint.time, reading) {
+            self.offset_micros.store(steady_micros.cast_signed(), Ordering::Relaxed);
+            return local_ms.saturating_sub(clock_offset_ms(steady.checkpoint.time, tick));
+        }
+        self.offset_micros.store(offset_micros, Ordering::Relaxed);
         ahead_ms
     }
 }
@@ -337,6 +343,35 @@ mod tests {
         let (_, restarted) = cluster_clock();
         restarted.resume(clock.checkpoint());
         assert_eq!(restarted.latest_time(), WallTime::from_millis(9_000_000));
+    }
+
+    #[test]
+    fn far_future_reading_is_ignored_for_a_week() {
+        const WEEK_MS: i64 = 7 * 86_400_000;
+        const REAL_MS: i64 = 1_800_000_000_000;
+        const WRONG_MS: i64 = REAL_MS + 1000 * WEEK_MS;
+        let now_ms = |clock: &ClusterClock| clock.now().as_millis().cast_signed();
+        let (local, unset) = cluster_clock();
+        local.set_ms(REAL_MS, 0);
+        unset.synchronize([], []);
+        assert_eq!(now_ms(&unset), REAL_MS, "a clock that was never set can jump");
+        let start = || ClusterClock::new(Arc::<ManualClock>::clone(&local), Duration::ZERO);
+        let clock = start();
+        assert_eq!(clock.synchronize([], [WRONG_MS]), 0);
+        assert_eq!(now_ms(&clock), REAL_MS);
+        local.set_ms(WRONG_MS, 0);
+        for peer in [None, Some(REAL_MS), Some(WRONG_MS)] {
+            assert_eq!(clock.synchronize([], peer), WRONG_MS - REAL_MS);
+            assert_eq!(now_ms(&clock), REAL_MS);
+        }
+        let restarted = start();
+        restarted.resume(clock.checkpoint());
+        assert_eq!(now_ms(&restarted), REAL_MS);
+        local.set_ms(REAL_MS, 0);
+        assert_eq!(clock.synchronize([], []), 0, "correcting the clock is enough");
+        local.set_ms(WRONG_MS + WEEK_MS, WEEK_MS);
+        restarted.synchronize([], [WRONG_MS]);
+        assert_eq!(now_ms(&restarted), WRONG_MS + WEEK_MS);
     }
 
     #[test]

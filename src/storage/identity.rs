@@ -15,9 +15,11 @@ use crate::model::feature_level::{FeatureLevel, LevelState};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{ClusterName, Incarnation, NodeId, PartitionCount, RegionId};
 use crate::model::mutation::{self, Mutation};
+use crate::model::steady_time::is_far_future;
 use crate::ports::store::{CORRUPTION_ADVICE, Durability, Family, Store, StoreError, WriteSet};
 use crate::storage::cipher::Cipher;
 use crate::storage::rocks_open;
+use crate::wire::keys::meta;
 
 /// The newest data directory format that this version reads.
 pub const FORMAT_VERSION: u32 = FeatureLevel::LATEST.directory_format();
@@ -235,6 +237,12 @@ pub fn bump_incarnation(
     known: Option<Incarnation>,
 ) -> Result<Identity, IdentityError> {
     let mut identity = read(store, dir)?.ok_or_else(|| IdentityError::Missing { dir: dir.to_owned() })?;
+    // At startup, `now` is the unchecked reading of the local clock.
+    let stored = store.get(Family::Meta, &meta::steady_time()).map_err(|source| store_error(dir, source))?;
+    let now = match stored.and_then(|bytes| meta::decode_steady_time(&bytes).ok()) {
+        Some(steady) if is_far_future(steady.time, now) => steady.time,
+        _ => now,
+    };
     identity.incarnation = Incarnation::starting_at(now, known.max(Some(identity.incarnation)));
     write(store, dir, &identity)?;
     Ok(identity)

@@ -65,13 +65,21 @@ impl DnsServer {
             let udp = UdpSocket::bind(address).await.map_err(cannot_listen(address))?;
             let tcp = TcpListener::bind(address).await.map_err(cannot_listen(address))?;
             let udp = (Arc::clone(&shared), Arc::new(udp));
-            supervisor.spawn_task(Spec::new("udp").key(address), udp, |(shared, socket), _| shared.serve_udp(socket));
+            supervisor.spawn_task(Spec::new("udp").key(address), udp, |(shared, socket), _| {
+                shared.serve_udp(socket)
+            });
             let tcp = (Arc::clone(&shared), Arc::new(tcp));
-            supervisor.spawn_task(Spec::new("tcp").key(address), tcp, |(shared, listener), _| shared.serve_tcp(listener));
+            supervisor.spawn_task(Spec::new("tcp").key(address), tcp, |(shared, listener), _| {
+                shared.serve_tcp(listener)
+            });
         }
         let http = TcpListener::bind(status).await.map_err(cannot_listen(status))?;
         let http = Arc::new(http.into_std().map_err(cannot_listen(status))?);
-        supervisor.spawn_task(Spec::new("status"), (http, Arc::clone(&shared)), |(listener, shared), _| monitoring::serve(listener, shared));
+        supervisor.spawn_task(
+            Spec::new("status"),
+            (http, Arc::clone(&shared)),
+            |(listener, shared), _| monitoring::serve(listener, shared),
+        );
         Ok(Self {
             shared,
             supervisor,

@@ -209,7 +209,8 @@ impl ClusterClock {
         self.steady_offset_micros
             .store(steady_micros.cast_signed(), Ordering::Relaxed);
         if is_far_future(steady.checkpoint.time, reading) {
-            self.offset_micros.store(steady_micros.cast_signed(), Ordering::Relaxed);
+            self.offset_micros
+                .store(steady_micros.cast_signed(), Ordering::Relaxed);
             return local_ms.saturating_sub(clock_offset_ms(steady.checkpoint.time, tick));
         }
         self.offset_micros.store(offset_micros, Ordering::Relaxed);

@@ -238,7 +238,9 @@ pub fn bump_incarnation(
 ) -> Result<Identity, IdentityError> {
     let mut identity = read(store, dir)?.ok_or_else(|| IdentityError::Missing { dir: dir.to_owned() })?;
     // At startup, `now` is the unchecked reading of the local clock.
-    let stored = store.get(Family::Meta, &meta::steady_time()).map_err(|source| store_error(dir, source))?;
+    let stored = store
+        .get(Family::Meta, &meta::steady_time())
+        .map_err(|source| store_error(dir, source))?;
     let now = match stored.and_then(|bytes| meta::decode_steady_time(&bytes).ok()) {
         Some(steady) if is_far_future(steady.time, now) => steady.time,
         _ => now,

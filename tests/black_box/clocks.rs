@@ -95,3 +95,28 @@ async fn wrong_clock_of_a_single_node_destroys_no_value() {
     node.start().await;
     assert_eq!(node.keys("shop").await, ["before", "slow"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts a node of a three-region cluster twice"]
+async fn far_future_clock_does_not_isolate_its_region() {
+    const TWENTY_YEARS_MS: &str = "630720000000";
+    /// Covers the first checkpoint of the clock.
+    const RUNNING_TIME: Duration = Duration::from_secs(3);
+    let cluster = Cluster::start().await;
+    let (us, ap) = (cluster.us(), cluster.ap());
+    sleep(RUNNING_TIME).await;
+    for offset in [TWENTY_YEARS_MS, "0"] {
+        ap.stop().await;
+        ap.start_with(&["--clock-offset-ms", offset, "--new-incarnation"])
+            .await;
+        let path = format!("/v1/data/shop/registers/{offset}");
+        ap.call("PUT", &path, "value").await.expect(204);
+        wait_until("the write replicates", async || {
+            check(
+                us.keys("shop").await.iter().any(|key| key == offset),
+                "the key is missing",
+            )
+        })
+        .await;
+    }
+}

@@ -99,7 +99,7 @@ impl RestoreRequest {
             ));
         }
         if !self.is_whole_cluster() {
-            backups.check_restored()?;
+            backups.jobs.iam.executor.confirm_restored().await?;
             return self
                 .destination()
                 .map_or(Ok(()), |name| placement::check_destination(backups, name));

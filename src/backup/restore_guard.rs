@@ -8,10 +8,9 @@ use crate::backup::manifest::Manifest;
 use crate::backup::placement::check_source;
 use crate::backup::service::Backups;
 use crate::backup::target::Target;
-use crate::catalog::restore::RestoreState;
 use crate::model::errors::RegionError;
 use crate::model::health::{Condition, Severity, Subject};
-use crate::model::ids::{BackupName, Namespace};
+use crate::model::ids::BackupName;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementName;
 
@@ -55,13 +54,7 @@ impl Backups {
 
     /// Catches up with the leader if this engine is closed, and records whether it remains closed.
     pub(super) async fn confirm_closure(&self) {
-        let was_closed = self.check_restored().is_err();
-        if was_closed {
-            let replicas = &self.jobs.iam.executor.replicas;
-            // Without a leader, the local state is the best available evidence.
-            let _ = replicas.catch_up_with_configuration(&Namespace::iam()).await;
-        }
-        let is_closed = was_closed && self.check_restored().is_err();
+        let is_closed = self.jobs.iam.executor.confirm_restored().await.is_err();
         let restore = &self.namespaces.restore;
         restore.is_closure_confirmed.store(is_closed, Ordering::Relaxed);
     }
@@ -97,47 +90,6 @@ impl Backups {
             remedy: "add a [[backup]] table for each placement to regions.toml".to_owned(),
         });
         self.conditions.set("uncovered-placements", uncovered);
-    }
-
-    /// Records in the global engine that this placement is in use. If the placement later loses all
-    /// of its copies, it stays closed until it is restored or opened.
-    pub(super) async fn protect_placement(&self) -> Result<(), RegionError> {
-        let Some(id) = self.scope.placement else {
-            return Ok(());
-        };
-        let is_protected = || self.scope.global_namespaces.restore.expects_data(id);
-        let global = &self.global_iam.executor.replicas;
-        if is_protected() || global.is_resyncing() || !self.has_namespaces(id.name) {
-            return Ok(());
-        }
-        // A restore writes its expectation before the bindings, so the check is repeated.
-        global.catch_up_with_configuration(&Namespace::iam()).await?;
-        if is_protected() {
-            return Ok(());
-        }
-        if !self.namespaces.restore.has_data() {
-            self.jobs
-                .iam
-                .write_all(vec![RestoreState::confirm_data()])
-                .await?;
-        }
-        // A member that is missing the confirmation would close the placement.
-        let written = self
-            .log
-            .partitions
-            .read(SYSTEM_PARTITION, |view| view.vector.clone());
-        let is_replicated = self
-            .log
-            .peers
-            .voters()
-            .iter()
-            .all(|peer| peer.watermark(SYSTEM_PARTITION).covers_all(&written));
-        if is_replicated {
-            self.global_iam
-                .write_all(vec![RestoreState::expect_data(id, true)])
-                .await?;
-        }
-        Ok(())
     }
 
     /// Returns whether a backup was started by this engine, as opposed to a lost predecessor.

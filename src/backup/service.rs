@@ -23,6 +23,7 @@ use crate::catalog::scope::EngineScope;
 use crate::config::BackupConfig;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::iam::IamRecords;
+use crate::coordinator::protection::UnprotectedPlacement;
 use crate::coordinator::kms_keys::KmsKeys;
 use crate::coordinator::merge_handlers::MergeHandlers;
 use crate::coordinator::placement_admin::PlacementAdmin;
@@ -305,8 +306,8 @@ impl Backups {
         self.report_uncovered_placements();
         self.report_removed_writers();
         self.confirm_closure().await;
-        if self.is_leader() {
-            self.protect_placement().await.map_err(external)?;
+        if self.is_leader() && let Some(placement) = UnprotectedPlacement::find(&self.jobs.iam.executor) {
+            placement.protect().await.map_err(external)?;
         }
         Ok(())
     }

@@ -1,9 +1,10 @@
 //! The entry point for all requests for records and namespaces.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::admission::Admission;
 use crate::catalog::namespaces::NamespaceCatalog;
@@ -16,6 +17,7 @@ use crate::coordinator::failover::Failover;
 use crate::coordinator::forward::Forwarder;
 use crate::coordinator::missed_bindings::MissedBindings;
 use crate::coordinator::placements::PlacementRouter;
+use crate::coordinator::protection::UnprotectedPlacement;
 use crate::coordinator::reader::Reader;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::response::{QueryOutput, Response};
@@ -25,6 +27,7 @@ use crate::model::access::Principal;
 use crate::model::change::ConflictPolicy;
 use crate::model::errors::RegionError;
 use crate::model::ids::RegionId;
+use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::RecordType;
@@ -177,14 +180,26 @@ impl Executor {
         Ok(())
     }
 
+    /// Runs the steps that only the executing node needs.
+    async fn prepare_locally(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+        if self.missed_bindings.may_affect(execution.request) {
+            Box::pin(self.missed_bindings.catch_up(execution)).await?;
+        }
+        if !execution.request.is_read()
+            && let Some(placement) = UnprotectedPlacement::find(self)
+        {
+            Box::pin(placement.protect_before(execution)).await?;
+        }
+        Ok(())
+    }
+
     async fn run(&self, execution: &Execution<'_>) -> Result<Response, RegionError> {
         self.prepare(execution).await?;
         loop {
             let stored = self.namespaces.stored_name(&execution.request.namespace);
             let decision = self.guarantees.enter(execution).await;
-            let is_local = matches!(decision, Ok(RoutingDecision::Local(_)));
-            if is_local && self.missed_bindings.may_affect(execution.request) {
-                Box::pin(self.missed_bindings.catch_up(execution)).await?;
+            if matches!(decision, Ok(RoutingDecision::Local(_))) {
+                self.prepare_locally(execution).await?;
             }
             // Checked after the waits, during which a resync may have delivered the binding.
             self.scope.check_request(execution.request, execution.level)?;
@@ -268,6 +283,19 @@ impl Executor {
         )))
     }
 
+    /// Like [`Self::check_restored`], but catches up with the leader before failing. This node may
+    /// not have applied the placement's confirmation or the completion of a restore.
+    pub(crate) async fn confirm_restored(&self) -> Result<(), RegionError> {
+        if self.check_restored().is_ok() {
+            return Ok(());
+        }
+        let system = PartitionScope::Partition(SYSTEM_PARTITION);
+        let limit = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+        // Without a leader, the local state is the best available evidence.
+        let _ = Box::pin(timeout(limit, self.replicas.catch_up_with_region(system))).await;
+        self.check_restored()
+    }
+
     /// Rejects requests for records while the cluster is being restored from a backup.
     async fn check_restore(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
         let request = execution.request;
@@ -277,10 +305,7 @@ impl Executor {
         if is_exempt || self.check_restored().is_ok() {
             return Ok(());
         }
-        // The restore may have finished without this node having applied the completion record.
-        let system = PartitionScope::Partition(SYSTEM_PARTITION);
-        let catching_up = Box::pin(self.replicas.catch_up_with_region(system));
-        let _ = timeout_at(execution.deadline, catching_up).await;
+        let _ = timeout_at(execution.deadline, self.confirm_restored()).await;
         self.check_restored()
     }
 

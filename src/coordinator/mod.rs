@@ -56,6 +56,7 @@ pub(crate) mod node_forwarder;
 pub(crate) mod peers;
 pub(crate) mod placement_admin;
 pub mod placements;
+pub(crate) mod protection;
 pub(crate) mod reader;
 pub(crate) mod region_admin;
 pub(crate) mod region_log;

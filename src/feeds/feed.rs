@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -101,6 +102,7 @@ impl Feed {
             Start::Time(time) => feed.seek(time).await?,
             Start::Cursor(cursor) => feed.resume(cursor).await?,
         }
+        feed.feeds.iam.executor.confirm_restored().await?;
         feed.check_namespace()?;
         Ok(feed)
     }
@@ -147,7 +149,6 @@ impl Feed {
     /// Checks that this region still serves the generation of the namespace that the feed follows.
     fn check_namespace(&self) -> Result<(), RegionError> {
         let Feeds { namespaces, log, .. } = &*self.feeds;
-        self.feeds.iam.executor.check_restored()?;
         self.feeds.scope.check_read(&self.selector.namespace)?;
         if let Some(reason) = log.peers.list().exclusion(&log.identity.region) {
             return Err(RegionError::unavailable(reason));
@@ -177,6 +178,7 @@ impl Feed {
     /// Returns the next events of one partition, which may be none. The feed must not be used after
     /// an error or a cancellation.
     pub(crate) async fn read(&mut self) -> Result<Vec<Event>, RegionError> {
+        self.feeds.iam.executor.confirm_restored().await?;
         self.check_namespace()?;
         let log = &self.feeds.log;
         if let Some(partition) = self.cursor.snapshot_from {
@@ -216,6 +218,11 @@ impl Feed {
 
     /// Returns the cursor after the events that were read so far.
     pub(crate) fn checkpoint(&mut self) -> Result<Checkpoint, RegionError> {
+        // An unconfirmed closure may only mean that this node lags behind its leader.
+        let restore = &self.feeds.namespaces.restore;
+        if restore.is_closure_confirmed.load(Relaxed) {
+            self.feeds.iam.executor.check_restored()?;
+        }
         self.check_namespace()?;
         self.skip_unrelated_changes();
         self.check_unconfirmed()?;

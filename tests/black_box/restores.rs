@@ -243,9 +243,7 @@ async fn lost_placement_without_a_backup_is_neither_empty_nor_healthy() {
     ] {
         run(&cluster, us, line).expect(0);
     }
-    // The cluster records within half a second that the placement is in use.
-    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
-    us.stop().await;
+    us.kill();
     remove(&us.data().join("placements"));
     us.start().await;
     let read = async || us.call("GET", "/v1/data/patients/registers/ann", "").await;
@@ -253,6 +251,30 @@ async fn lost_placement_without_a_backup_is_neither_empty_nor_healthy() {
     wait_for_status(&cluster, "status", 1).await;
     run(&cluster, us, "placement open local --force").expect(0);
     read().await.expect(404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts two regions"]
+async fn placement_in_two_regions_is_protected_once_it_has_a_namespace() {
+    let cluster = start(2, &[]).await;
+    let us = cluster.us();
+    run(&cluster, us, "placement create both us-east eu-west --partitions 2").expect(0);
+    run(&cluster, us, "namespace put patients --placement both").expect(0);
+    for region in cluster.regions() {
+        region.kill();
+    }
+    for region in cluster.regions() {
+        remove(&region.data().join("placements"));
+        region.start().await;
+    }
+    for region in cluster.regions() {
+        wait_until("the placement's engine runs", async || {
+            let response = region.call("GET", "/v1/data/patients/registers/ann", "").await;
+            let problem = response.expect(503).text();
+            check(problem.contains("has not been restored"), &problem)
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

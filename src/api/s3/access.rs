@@ -252,7 +252,7 @@ impl Call {
         let namespaces = &self.api.namespaces;
         let exists = namespaces.read(attempt.bucket, |config| config.bucket.is_some());
         if self.api.settings.s3_global_names && !exists && attempt.operation != "CreateBucket" {
-            let restored = self.api.objects.records.executor.check_restored();
+            let restored = self.api.objects.records.executor.confirm_restored().await;
             return restored.map_or_else(S3Error::from, |()| no_such_bucket());
         }
         if let Some(name) = attempt.key

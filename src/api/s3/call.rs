@@ -314,7 +314,7 @@ impl Call {
                 at_home: false,
             }),
             None => {
-                api.objects.records.executor.check_restored()?;
+                api.objects.records.executor.confirm_restored().await?;
                 Err(no_such_bucket())
             }
         }

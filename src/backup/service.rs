@@ -23,11 +23,11 @@ use crate::catalog::scope::EngineScope;
 use crate::config::BackupConfig;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::iam::IamRecords;
-use crate::coordinator::protection::UnprotectedPlacement;
 use crate::coordinator::kms_keys::KmsKeys;
 use crate::coordinator::merge_handlers::MergeHandlers;
 use crate::coordinator::placement_admin::PlacementAdmin;
 use crate::coordinator::placements::PlacementRouter;
+use crate::coordinator::protection::UnprotectedPlacement;
 use crate::coordinator::region_log::RegionLog;
 use crate::health::conditions::Conditions;
 use crate::model::binding::location_name;
@@ -306,7 +306,9 @@ impl Backups {
         self.report_uncovered_placements();
         self.report_removed_writers();
         self.confirm_closure().await;
-        if self.is_leader() && let Some(placement) = UnprotectedPlacement::find(&self.jobs.iam.executor) {
+        if self.is_leader()
+            && let Some(placement) = UnprotectedPlacement::find(&self.jobs.iam.executor)
+        {
             placement.protect().await.map_err(external)?;
         }
         Ok(())

@@ -106,7 +106,9 @@ impl UnprotectedPlacement {
         // The expectation must survive the loss of this region.
         let regions = &self.global.settings.confirmations;
         let deadline = execution.deadline - execution.remaining() / 2;
-        regions.confirm_where_reachable(deadline, execution.admission).await;
+        regions
+            .confirm_where_reachable(deadline, execution.admission)
+            .await;
         Ok(())
     }
 

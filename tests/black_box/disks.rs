@@ -450,6 +450,21 @@ async fn deleting_packed_objects_frees_a_full_disk() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits until the replicas count as stalled"]
 async fn deletes_free_a_follower_that_has_stopped_replicating() {
+    overfill_one_node_and_delete(|region| {
+        format!("{}/v1/data/shop/registers", region.cluster.nodes()[2].url())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "uploads more objects than one node can store"]
+async fn object_deletes_free_a_follower_that_has_stopped_replicating() {
+    overfill_one_node_and_delete(|region| region.bucket.clone()).await;
+}
+
+/// Writes more values under a URL than the first of three nodes can store, deletes most of them,
+/// and checks that the node recovers.
+async fn overfill_one_node_and_delete(base_url: fn(&SmallRegion) -> String) {
     let Some(region) = SmallRegion::start(3, "", "").await else {
         return;
     };
@@ -458,15 +473,21 @@ async fn deletes_free_a_follower_that_has_stopped_replicating() {
         mount.args(["-o", "remount,size=512m"]).arg(volume.path());
         assert!(mount.status().unwrap().success());
     }
-    let node = &region.cluster.nodes()[2];
-    for number in 0..120 {
-        let url = format!("{}/v1/data/shop/registers/a{number}", node.url());
+    let base_url = base_url(&region);
+    let urls: Vec<String> = (0..120).map(|number| format!("{base_url}/a{number}")).collect();
+    for url in &urls {
         // The full node rejects writes until it has transferred its leadership.
-        wait_until("the majority stores the value", async || region.put(&url).await).await;
+        wait_until("the majority stores the value", async || region.put(url).await).await;
     }
-    for number in 4..120 {
-        node.delete(&format!("a{number}")).await.expect(204);
+    for url in &urls[4..] {
+        let response = region.client.delete(url).send().await.unwrap();
+        let status = response.status();
+        assert_eq!(status, 204, "{url}: {:?}", response.text().await);
     }
     region.wait_for_space().await;
     region.cluster.converged().await;
+    for url in &urls[..4] {
+        let response = region.client.get(url).send().await.unwrap();
+        assert!(response.bytes().await.unwrap() == content(url), "{url}");
+    }
 }

@@ -258,7 +258,12 @@ async fn lost_placement_without_a_backup_is_neither_empty_nor_healthy() {
 async fn placement_in_two_regions_is_protected_once_it_has_a_namespace() {
     let cluster = start(2, &[]).await;
     let us = cluster.us();
-    run(&cluster, us, "placement create both us-east eu-west --partitions 2").expect(0);
+    run(
+        &cluster,
+        us,
+        "placement create both us-east eu-west --partitions 2",
+    )
+    .expect(0);
     run(&cluster, us, "namespace put patients --placement both").expect(0);
     for region in cluster.regions() {
         region.kill();

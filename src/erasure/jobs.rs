@@ -9,11 +9,10 @@ use tokio::sync::Notify;
 use crate::catalog::scope::EngineScope;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::writer::Writer;
-use crate::erasure::purger::WAITING_PREFIX;
 use crate::erasure::records::ErasureRecords;
 use crate::model::access::Grant;
 use crate::model::erasure::{
-    Erasure, ErasureId, Job, Keys, Part, Receipt, RegionProgress, RegionState, RegionStatus, Scope, Stage,
+    Erasure, ErasureId, Job, Keys, NodeProgress, Part, Receipt, RegionProgress, RegionState, RegionStatus, Scope, Stage,
     Vectors,
 };
 use crate::model::errors::RegionError;
@@ -338,9 +337,7 @@ impl Erasures {
     /// Returns whether every node of the region has finished, or waits only for its quarantine.
     fn has_compacted(&self, erasure: &Erasure) -> bool {
         self.records.nodes().iter().all(|node| {
-            erasure.nodes.get(node).is_some_and(|progress| {
-                progress.stage == Stage::Compacted || progress.detail.starts_with(WAITING_PREFIX)
-            })
+            erasure.nodes.get(node).is_some_and(NodeProgress::has_compacted)
         })
     }
 }

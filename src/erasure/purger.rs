@@ -50,9 +50,6 @@ const COMPACTION_THROTTLE: Throttle = Throttle::new(3);
 /// Maximum interval between checks of the unknown data that an erasure is waiting for.
 const RECHECK_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
-/// Start of the status of a node on which only unknown object data remains.
-pub(super) const WAITING_PREFIX: &str = "waiting for object data in quarantine";
-
 /// Returns the status of a node that has to keep `remainder`.
 fn waiting_detail(remainder: &Remainder) -> String {
     let advice = match remainder {
@@ -70,7 +67,7 @@ fn waiting_detail(remainder: &Remainder) -> String {
               recovery is in progress"
             .to_owned(),
     };
-    format!("{WAITING_PREFIX}, which may include erased values: {advice}")
+    NodeProgress::quarantine_detail(&advice)
 }
 
 /// `None` if a step is finished, or else a description of the condition that it is waiting for.

@@ -151,6 +151,24 @@ pub struct NodeProgress {
     pub detail: String,
 }
 
+impl NodeProgress {
+    /// Part of the stored format, so the text must not change. This state is not a [`Stage`] because
+    /// it also occurs below feature level 3, where version 1.0.0 must be able to decode the record.
+    const QUARANTINE_PREFIX: &str = "waiting for object data in quarantine";
+
+    /// Returns the detail of a node on which only unknown object data remains.
+    #[must_use]
+    pub fn quarantine_detail(advice: &str) -> String {
+        format!("{}, which may include erased values: {advice}", Self::QUARANTINE_PREFIX)
+    }
+
+    /// Returns whether the node has finished, or waits only for its quarantine.
+    #[must_use]
+    pub fn has_compacted(&self) -> bool {
+        self.stage == Stage::Compacted || self.detail.starts_with(Self::QUARANTINE_PREFIX)
+    }
+}
+
 /// The progress of one region.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegionProgress {

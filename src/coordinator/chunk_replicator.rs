@@ -57,6 +57,11 @@ fn decode<T: DeserializeOwned>(response: Result<Bytes, CallError>) -> Result<T, 
     decode_response::<Result<T, RegionError>>(&response.map_err(call_failed)?)?
 }
 
+/// Sends an encoded [`ChunkRequest::Put`], and waits until the peer has stored the chunk.
+async fn store_on_peer(connection: &dyn Connection, request: Bytes) -> Result<ChunkId, RegionError> {
+    decode(query::send_request(connection, request, STORE_TIMEOUT).await)
+}
+
 /// Waits until a majority of nodes report storing the same chunk, and returns the chunk's ID.
 /// `nodes` is the number of nodes that the chunk was sent to.
 async fn stored_by_majority(
@@ -317,7 +322,7 @@ impl ChunkReplicator {
                         return this.local_chunks.store_uploaded_chunk(chunk).await;
                     }
                     let connection = this.connection_to(&ChunkSource::Node(node))?;
-                    decode(query::send_request(connection.as_ref(), request, STORE_TIMEOUT).await)
+                    store_on_peer(connection.as_ref(), request).await
                 };
                 let grace_period = async {
                     result_tx.closed().await;
@@ -341,5 +346,30 @@ impl ChunkReplicator {
                 Err(join_error) => Err(RegionError::unavailable(join_error.to_string())),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::peers::kit_test::MemoryConnection;
+    use crate::topology::peer_node::PeerNode;
+
+    #[tokio::test(start_paused = true)]
+    async fn store_waits_for_a_busy_node_but_fails_before_s3_clients_time_out() {
+        let (connection, streams) = MemoryConnection::to(PeerNode {
+            region: "us-east".parse().unwrap(),
+            node: "us-east-2".parse().unwrap(),
+        });
+        let started = Instant::now();
+        assert!(store_on_peer(connection.as_ref(), Bytes::new()).await.is_err());
+        let waited = started.elapsed();
+        assert!((45..60).contains(&waited.as_secs()), "{waited:?}");
+
+        drop(streams);
+        assert!(store_on_peer(connection.as_ref(), Bytes::new()).await.is_err());
+        assert_eq!(started.elapsed(), waited, "a lost connection fails immediately");
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::Admission;
 use crate::admission::pools::{Permit, Queue};
@@ -25,6 +25,11 @@ use crate::ports::chunks::{ChunkPin, ChunkStore};
 /// Maximum time that a download waits for a permit to read its first chunk. S3 clients time out
 /// after a minute.
 const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Pauses before the further attempts to fetch a chunk after the response has started.
+const REFETCH_DELAYS_MS: [u64; 3] = [100, 400, 1500];
+/// Time after which no further attempt starts. S3 clients time out after a minute.
+const REFETCH_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// An ordered stream of object data. Items after an error must be ignored.
 pub(crate) struct ObjectReader {
@@ -226,6 +231,28 @@ fn manifest_pieces(
     listed.flat_map(stream::iter).boxed()
 }
 
+/// Repeats a fetch that failed with `error` after the response had started, when a failure can only
+/// abort the download. The chunk was available at the start, so it has probably just moved into a
+/// pack, or its node is busy.
+async fn refetch<F: Future<Output = Result<Bytes, RegionError>>>(
+    mut error: RegionError,
+    fetch: impl Fn() -> F,
+) -> Result<Bytes, RegionError> {
+    let deadline = Instant::now() + REFETCH_TIME_MAX;
+    for delay_ms in REFETCH_DELAYS_MS {
+        if Instant::now() >= deadline {
+            break;
+        }
+        sleep(Duration::from_millis(delay_ms)).await;
+        match fetch().await {
+            Ok(bytes) => return Ok(bytes),
+            Err(latest) => error = latest,
+        }
+    }
+    tracing::warn!(%error, "aborting a download because a chunk is unavailable");
+    Err(error)
+}
+
 async fn read_piece(
     replicas: &ChunkReplicas,
     partition: PartitionId,
@@ -239,7 +266,12 @@ async fn read_piece(
             // Release the read permit, so that a slow fetch does not block local reads.
             drop(permit);
             permit = permits.acquire(Queue::FetchedChunks).await?;
-            replicas.fetch(partition, chunk.id).await?
+            match replicas.fetch(partition, chunk.id).await {
+                Err(error) if !permits.is_first => {
+                    Box::pin(refetch(error, || replicas.chunk(partition, chunk.id))).await?
+                }
+                fetched => fetched?,
+            }
         }
     };
     if bytes.len() as u64 != u64::from(chunk.len) {
@@ -258,6 +290,16 @@ async fn read_piece(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn started_download_survives_a_brief_failure() {
+        let busy = || RegionError::unavailable("the node is busy");
+        for (outage_seconds, survives) in [(1, true), (60, false)] {
+            let recovery = Instant::now() + Duration::from_secs(outage_seconds);
+            let fetch = || std::future::ready((Instant::now() >= recovery).then(Bytes::new).ok_or_else(busy));
+            assert_eq!(refetch(busy(), fetch).await.is_ok(), survives);
+        }
+    }
 
     #[test]
     fn range_is_split_at_item_boundaries() {

@@ -82,7 +82,7 @@ impl ChunkReplicas {
     }
 
     /// Reads a chunk locally, or fetches it from another node.
-    async fn chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RegionError> {
+    pub(super) async fn chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RegionError> {
         match self.read_local(id).await {
             Some(bytes) => Ok(bytes),
             None => self.fetch(partition, id).await,

@@ -65,7 +65,10 @@ class Objects(dict):
         """Reads an object without retries, and compares it byte for byte."""
         body = node.s3_once.get_object(Bucket=bucket, Key=key)["Body"]
         for part in self.parts(*self[key]):
-            check(body.read(len(part)) == part, f"{key} differs on {node.name}")
+            # A sized read returns the start of an aborted body without an error.
+            found = body.read(len(part))
+            check(part.startswith(found), f"{key} differs on {node.name}")
+            check(len(found) == len(part), f"{node.name} aborted the download of {key} after {body.tell()} bytes")
         check(not body.read(), f"{key} is too long on {node.name}")
 
     def verify(self, nodes, bucket=BUCKET):

@@ -120,38 +120,52 @@ pub(crate) struct Report {
 
 /// Collects the [`Report`] of a running operation, and the names of missing data with the reasons.
 #[derive(Debug)]
-pub(crate) struct Progress(Mutex<(Report, Instant)>, Mutex<BTreeMap<String, String>>);
+pub(crate) struct Progress {
+    report: Mutex<(Report, Instant)>,
+    missing: Mutex<BTreeMap<String, String>>,
+    /// Replaces the job's message once the operation has repeated a failed step.
+    retry_message: Mutex<Option<String>>,
+}
 
 impl Default for Progress {
     fn default() -> Self {
-        Self(Mutex::new((Report::default(), Instant::now())), Mutex::default())
+        Self {
+            report: Mutex::new((Report::default(), Instant::now())),
+            missing: Mutex::default(),
+            retry_message: Mutex::default(),
+        }
     }
 }
 
 impl Progress {
     pub(super) fn start(&self, phase: &str, total: u64) {
-        let (report, started) = &mut *self.0.lock();
+        let (report, started) = &mut *self.report.lock();
         (report.phase, report.done, report.total, report.bytes) = (phase.to_owned(), 0, total, 0);
         *started = Instant::now();
     }
 
     pub(super) fn advance(&self, done: u64) {
-        self.0.lock().0.done += done;
+        self.report.lock().0.done += done;
     }
 
     pub(super) fn add_bytes(&self, bytes: u64) {
-        self.0.lock().0.bytes += bytes;
+        self.report.lock().0.bytes += bytes;
     }
 
     /// Counts a row, and keeps the first few examples of each outcome.
     pub(super) fn count(&self, outcome: &str, example: impl FnOnce() -> Option<String>) {
         const EXAMPLES_MAX: u64 = 25;
-        let report = &mut self.0.lock().0;
+        let report = &mut self.report.lock().0;
         let count = report.rows.entry(outcome.to_owned()).or_default();
         *count += 1;
         if *count <= EXAMPLES_MAX {
             report.examples.extend(example());
         }
+    }
+
+    /// Publishes the error after which a step is repeated. `None` reports that the step has ended.
+    pub(super) fn set_retrying(&self, error: Option<&BackupError>) {
+        *self.retry_message.lock() = Some(error.map(retry_message).unwrap_or_default());
     }
 
     pub(super) fn warn(&self, warning: &str) {
@@ -160,7 +174,7 @@ impl Progress {
 
     /// Records data that a restore could not make readable.
     pub(super) fn add_missing(&self, name: String, reason: &impl ToString) {
-        let mut missing = self.1.lock();
+        let mut missing = self.missing.lock();
         if missing.len() >= MISSING_MAX || missing.insert(name, reason.to_string()).is_none() {
             self.count("missing", || None);
         }
@@ -168,12 +182,12 @@ impl Progress {
 
     /// Returns the number of rows with an outcome.
     pub(super) fn total(&self, outcome: &str) -> u64 {
-        self.0.lock().0.rows.get(outcome).copied().unwrap_or(0)
+        self.report.lock().0.rows.get(outcome).copied().unwrap_or(0)
     }
 
     /// Describes up to `limit` entries of missing data.
     pub(super) fn missing(&self, limit: usize) -> Vec<String> {
-        let missing = self.1.lock();
+        let missing = self.missing.lock();
         missing
             .iter()
             .take(limit)
@@ -182,12 +196,16 @@ impl Progress {
     }
 
     pub(crate) fn report(&self) -> Report {
-        let (report, started) = &*self.0.lock();
+        let (report, started) = &*self.report.lock();
         Report {
             elapsed: started.elapsed(),
             ..report.clone()
         }
     }
+}
+
+fn retry_message(error: &BackupError) -> String {
+    format!("retrying after an error: {error}")
 }
 
 /// Stores, lists and runs jobs.
@@ -361,10 +379,12 @@ impl Jobs {
                 if !is_assigned() {
                     break;
                 }
+                let message = progress.retry_message.lock().clone();
                 // The next report replaces a report that fails.
                 let _ = self
                     .store(&Job {
                         report: progress.report(),
+                        message: message.unwrap_or_else(|| job.message.clone()),
                         ..job.clone()
                     })
                     .await;
@@ -377,9 +397,7 @@ impl Jobs {
         };
         (job.state, job.message) = match result {
             Ok(summary) => (JobState::Succeeded, summary),
-            Err(error) if error.is_transient() => {
-                (JobState::Running, format!("retrying after an error: {error}"))
-            }
+            Err(error) if error.is_transient() => (JobState::Running, retry_message(&error)),
             Err(error) => (JobState::Failed, error.to_string()),
         };
         job.report = progress.report();

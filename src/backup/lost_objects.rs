@@ -88,7 +88,11 @@ impl ObjectRepair<'_> {
             return Ok(());
         };
         let name = || row_name(bucket, &event.row);
-        match retry(|| self.repair(bucket, &event.row.record.key, &object.version)).await {
+        match retry(self.progress, || {
+            self.repair(bucket, &event.row.record.key, &object.version)
+        })
+        .await
+        {
             Err(error) if error.is_corruption() => self.progress.add_missing(name(), &error),
             checked => checked?.count(self.progress, name),
         }

@@ -140,7 +140,11 @@ impl Reconciler<'_> {
             progress: self.restore.progress,
             is_dry_run: self.restore.request.is_dry_run,
         };
-        match Box::pin(retry(|| repair.repair(&self.destination, key, &live.version))).await {
+        match Box::pin(retry(self.restore.progress, || {
+            repair.repair(&self.destination, key, &live.version)
+        }))
+        .await
+        {
             Err(error) if error.is_corruption() => Ok(None),
             checked => checked.map(Some),
         }
@@ -265,7 +269,11 @@ impl Reconciler<'_> {
             });
             let fixes: Vec<_> = page
                 .iter()
-                .map(|event| retry(|| self.restore_current_version(&event.row.record.key)))
+                .map(|event| {
+                    retry(self.restore.progress, || {
+                        self.restore_current_version(&event.row.record.key)
+                    })
+                })
                 .collect();
             stream::iter(fixes)
                 .buffer_unordered(UPLOADS_IN_FLIGHT)
@@ -405,7 +413,11 @@ impl Reconciler<'_> {
         } else {
             "deleted"
         };
-        self.count_result(outcome, &event.row, retry(|| self.write(event)).await)
+        self.count_result(
+            outcome,
+            &event.row,
+            retry(self.restore.progress, || self.write(event)).await,
+        )
     }
 
     /// Counts a write. An error that affects only this row does not stop the restore.

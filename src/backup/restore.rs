@@ -209,16 +209,28 @@ async fn execute(
     .await
 }
 
-/// Repeats an idempotent operation while the cluster is temporarily unable to execute it.
+/// Repeats an idempotent operation while the cluster is temporarily unable to execute it, and
+/// reports the cause in `progress`.
 pub(super) async fn retry<T, F: Future<Output = Result<T, BackupError>>>(
+    progress: &Progress,
     operation: impl Fn() -> F,
 ) -> Result<T, BackupError> {
     let deadline = Instant::now() + RETRY_TIME;
+    let mut has_failed = false;
     loop {
         match operation().await {
-            Err(error) if error.is_transient() && Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
-            result => return result,
+            Err(error) if error.is_transient() && Instant::now() < deadline => {
+                progress.set_retrying(Some(&error))
+            }
+            result => {
+                if has_failed {
+                    progress.set_retrying(None);
+                }
+                return result;
+            }
         }
+        has_failed = true;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 

@@ -150,7 +150,7 @@ async fn list_jobs(context: &mut Context) -> Result<Outcome, CliError> {
         .await?;
     let rows = list.jobs.iter().map(|job| {
         let status = if job.state == "running" {
-            describe(&job.progress)
+            describe_running(job)
         } else {
             job.message.clone()
         };
@@ -260,8 +260,7 @@ pub(super) async fn follow(id: &str, connection: &ConnectionArgs) -> Result<Back
             .await
         {
             Ok(job) if job.state != "running" => break job,
-            Ok(job) if job.message.is_empty() => status.show(describe(&job.progress)),
-            Ok(job) => status.show(format!("{} ({})", describe(&job.progress), job.message)),
+            Ok(job) => status.show(describe_running(&job)),
             Err(error) if error.is_temporary() => status.show(format!("{error}; retrying")),
             Err(error) => return Err(error.into()),
         }
@@ -282,6 +281,15 @@ pub(super) async fn follow(id: &str, connection: &ConnectionArgs) -> Result<Back
         job.missing.extend(next.missing);
     }
     Ok(job)
+}
+
+/// Describes the progress of a running job, with the error that delays it.
+fn describe_running(job: &BackupJob) -> String {
+    let progress = describe(&job.progress);
+    if job.message.is_empty() {
+        return progress;
+    }
+    format!("{progress} ({})", job.message)
 }
 
 /// Shows the progress of a job until it has finished, and then its result.

@@ -12,8 +12,8 @@ use crate::coordinator::writer::Writer;
 use crate::erasure::records::ErasureRecords;
 use crate::model::access::Grant;
 use crate::model::erasure::{
-    Erasure, ErasureId, Job, Keys, NodeProgress, Part, Receipt, RegionProgress, RegionState, RegionStatus, Scope, Stage,
-    Vectors,
+    Erasure, ErasureId, Job, Keys, NodeProgress, Part, Receipt, RegionProgress, RegionState, RegionStatus,
+    Scope, Stage, Vectors,
 };
 use crate::model::errors::RegionError;
 use crate::model::ids::RegionId;
@@ -336,9 +336,10 @@ impl Erasures {
 
     /// Returns whether every node of the region has finished, or waits only for its quarantine.
     fn has_compacted(&self, erasure: &Erasure) -> bool {
-        self.records.nodes().iter().all(|node| {
-            erasure.nodes.get(node).is_some_and(NodeProgress::has_compacted)
-        })
+        self.records
+            .nodes()
+            .iter()
+            .all(|node| erasure.nodes.get(node).is_some_and(NodeProgress::has_compacted))
     }
 }
 

@@ -159,7 +159,10 @@ impl NodeProgress {
     /// Returns the detail of a node on which only unknown object data remains.
     #[must_use]
     pub fn quarantine_detail(advice: &str) -> String {
-        format!("{}, which may include erased values: {advice}", Self::QUARANTINE_PREFIX)
+        format!(
+            "{}, which may include erased values: {advice}",
+            Self::QUARANTINE_PREFIX
+        )
     }
 
     /// Returns whether the node has finished, or waits only for its quarantine.

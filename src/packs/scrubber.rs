@@ -82,6 +82,8 @@ async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Fai
         .set("cold/unavailable", is_cold_failing.then(cold_store_failing));
     let disks = region.shards.disks();
     region.conditions.set("disks/full", out_of_space(&disks));
+    let unusable = unusable_disks(&disks);
+    region.conditions.set("disks/failed", unusable.clone());
     // Draining fails if the other disks are full, which must not hide the conditions.
     loop {
         let changes = region.chunks.stored().reconcile_disks().await.map_err(external)?;
@@ -92,18 +94,38 @@ async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Fai
             break;
         }
     }
-    match disks
-        .into_iter()
-        .find(|disk| matches!(disk.state, DiskState::Failed | DiskState::ReadOnly))
-    {
-        Some(disk) => Err(format!(
-            "the disk {} is unusable: {}",
-            disk.path,
-            disk.error.unwrap_or_default()
-        )
-        .into()),
+    match unusable {
+        Some(condition) => Err(condition.remedy.into()),
         None => Ok(()),
     }
+}
+
+/// Returns a warning about the failed and read-only disks. Only the remedy has their paths, because
+/// health probes show the summary without authentication.
+fn unusable_disks(disks: &[DiskReport]) -> Option<Condition> {
+    let describe = |disk: &DiskReport| {
+        let cause = disk.error.as_deref().unwrap_or_default();
+        format!("The disk {} is unusable: {cause}.", disk.path)
+    };
+    let causes: Vec<String> = disks
+        .iter()
+        .filter(|disk| matches!(disk.state, DiskState::Failed | DiskState::ReadOnly))
+        .map(describe)
+        .collect();
+    let summary = if disks.iter().any(|disk| disk.state == DiskState::Healthy) {
+        "an object disk has failed"
+    } else {
+        "an object disk has failed and no other disk has room, so uploads and restores can fail"
+    };
+    (!causes.is_empty()).then(|| Condition {
+        subject: Subject::Disks,
+        severity: Severity::Warning,
+        summary: summary.to_owned(),
+        remedy: format!(
+            "{} Keep a failed disk until `atoll node check destroy NODE:PATH` succeeds.",
+            causes.join(" ")
+        ),
+    })
 }
 
 fn cold_store_failing() -> Condition {

@@ -151,6 +151,42 @@ async fn restore_repairs_an_object_whose_metadata_is_unchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for several periodic disk checks"]
+async fn restore_and_status_report_the_failure_of_the_only_disk() {
+    let cluster = start(1, &[("main", "region = 'us-east'")]).await;
+    let us = cluster.us();
+    us.edit_config(|text| text.replace("\nquic = ", "\ndisks = [{ path = 'only' }]\nquic = "));
+    for line in [
+        "config reload",
+        "bucket create data",
+        "object put object data/k",
+        "backup create",
+    ] {
+        run(&cluster, us, line).expect(0);
+    }
+    let wait_for_output = async |line: &str, expected: &str| {
+        wait_until(line, async || {
+            let output = run(&cluster, us, line).stdout;
+            check(output.contains(expected), output)
+        })
+        .await;
+    };
+    let disk = us.data().join("only");
+    fs::rename(&disk, cluster.dir().join("unmounted")).unwrap();
+    fs::create_dir(&disk).unwrap();
+    wait_for_output("status", "only is unusable").await;
+
+    let started = std::time::Instant::now();
+    run(&cluster, us, "backup restore --lost --no-wait").expect(0);
+    wait_for_output("backup jobs", "atoll storage status").await;
+    assert!(started.elapsed().as_secs() < 20, "the cause was reported late");
+
+    run(&cluster, us, &format!("storage adopt {}", disk.display())).expect(0);
+    run(&cluster, us, "backup restore --lost").expect(0);
+    assert!(run(&cluster, us, "object get data/k -").expect(0).stdout == object());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn cluster_with_a_placement_is_restored_with_three_commands() {
     let cluster = start_with_placement().await;
     let us = cluster.us();

@@ -220,7 +220,7 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, BackupError>>>(
     loop {
         match operation().await {
             Err(error) if error.is_transient() && Instant::now() < deadline => {
-                progress.set_retrying(Some(&error))
+                progress.set_retrying(Some(&error));
             }
             result => {
                 if has_failed {

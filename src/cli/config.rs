@@ -24,7 +24,11 @@ pub(crate) enum ConfigCommand {
 data are rejected. Reload one node at a time:
   for port in 8101 8102 8103; do atoll config reload --endpoint http://127.0.0.1:$port; done"
     )]
-    Reload,
+    Reload {
+        /// Also start a new incarnation, after the node has lost acknowledged writes
+        #[arg(long)]
+        new_incarnation: bool,
+    },
 }
 
 /// Runs `config`.
@@ -32,10 +36,13 @@ pub(crate) async fn run(command: ConfigCommand, context: &mut Context) -> Result
     let client = context.connection.client()?;
     let (mut raw, mut current) = match command {
         ConfigCommand::Show => client.configuration().await?,
-        ConfigCommand::Reload => client.reload_configuration().await?,
+        ConfigCommand::Reload { new_incarnation } => client.reload_configuration(new_incarnation).await?,
     };
     let started = Instant::now();
-    while current.next.is_some() && matches!(command, ConfigCommand::Reload) && started.elapsed() < TIMEOUT {
+    while current.next.is_some()
+        && matches!(command, ConfigCommand::Reload { .. })
+        && started.elapsed() < TIMEOUT
+    {
         tokio::time::sleep(POLL_INTERVAL).await;
         (raw, current) = client.configuration().await?;
     }

@@ -24,8 +24,9 @@ pub trait Configuration: Send + Sync + 'static {
     fn view(&self) -> ConfigurationView;
 
     /// Rereads and validates the file, then applies it asynchronously. Poll [`Self::view`] for
-    /// completion. `members` lists the current members of the region.
-    fn reload(&self, members: &[String]) -> Result<ConfigurationView, RegionError>;
+    /// completion. `members` lists the current members of the region. With `new_incarnation`, the
+    /// node also starts a new incarnation, even if the file has not changed.
+    fn reload(&self, members: &[String], new_incarnation: bool) -> Result<ConfigurationView, RegionError>;
 }
 
 /// A configuration that cannot be reloaded.
@@ -47,7 +48,7 @@ impl Configuration for FixedConfiguration {
         }
     }
 
-    fn reload(&self, _: &[String]) -> Result<ConfigurationView, RegionError> {
+    fn reload(&self, _: &[String], _: bool) -> Result<ConfigurationView, RegionError> {
         Err(RegionError::Conflict(
             "this node reads its configuration only at startup (as in `atoll dev`): restart it \
              to apply changes"

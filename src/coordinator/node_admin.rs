@@ -192,7 +192,10 @@ impl NodeAdmin {
     }
 
     /// Reloads this node's configuration. See [`Configuration::reload`].
-    pub(crate) fn reload_configuration(&self) -> Result<ConfigurationView, RegionError> {
+    pub(crate) fn reload_configuration(
+        &self,
+        new_incarnation: bool,
+    ) -> Result<ConfigurationView, RegionError> {
         let mut members = match &self.raft {
             Some(raft) => raft.router.region_nodes(),
             None => vec![self.identity.node],
@@ -203,7 +206,7 @@ impl NodeAdmin {
         members.sort();
         members.dedup();
         let members: Vec<String> = members.iter().map(ToString::to_string).collect();
-        self.configuration.reload(&members)
+        self.configuration.reload(&members, new_incarnation)
     }
 }
 

@@ -241,8 +241,8 @@ impl HealthChecker {
             .find_map(|id| table.read(id, |view| view.forked_from.first().copied()))?;
         Some(format!(
             "{peer} reports changes from this region that this node has no record of, as happens when a virtual \
-             machine resumes from a memory snapshot; {peer} may discard new writes as duplicates. Restart this node \
-             with --new-incarnation, then run `atoll scrub --now`"
+             machine resumes from a memory snapshot; {peer} may discard new writes as duplicates. Run \
+             `atoll config reload --new-incarnation` against this node, then `atoll scrub --now`"
         ))
     }
 

@@ -30,7 +30,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ),
     (
         "--new-incarnation",
-        "Restart the node with `--new-incarnation`, then run `atoll scrub --now`.",
+        "Run `atoll config reload --new-incarnation` against the node, then `atoll scrub --now`.",
     ),
     ("writes are rejected", DISK),
     ("writes are failing", DISK),

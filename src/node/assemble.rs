@@ -289,7 +289,7 @@ impl Assembly {
 
     /// Reloads the configuration. See [`Configuration::reload`].
     pub fn reload_configuration(&self) -> Result<ConfigurationView, RegionError> {
-        self.coordinator.node_admin.reload_configuration()
+        self.coordinator.node_admin.reload_configuration(false)
     }
 
     /// Makes health probes report that the node should receive no traffic. Incoming requests are

@@ -37,6 +37,7 @@ struct PendingConfig {
     version: String,
     config: ClusterConfig,
     certificates: NodeCertificates,
+    new_incarnation: bool,
     auth_key: Option<Vec<[u8; 32]>>,
 }
 
@@ -103,6 +104,12 @@ impl ConfigFile {
         }
     }
 
+    /// Returns whether the pending reload must start a new incarnation.
+    pub fn requests_new_incarnation(&self) -> bool {
+        let state = self.state.lock();
+        state.pending.as_ref().is_some_and(|next| next.new_incarnation)
+    }
+
     /// Records the result of applying the pending configuration. On error, the previous
     /// configuration stays active.
     pub fn record(&self, result: Result<(), String>) {
@@ -147,7 +154,7 @@ impl ConfigFile {
         Ok(())
     }
 
-    fn try_reload(&self, members: &[String]) -> Result<(), String> {
+    fn try_reload(&self, members: &[String], new_incarnation: bool) -> Result<(), String> {
         let config = (self.load)().map_err(|error| error_chain(&error))?;
         self.check_new_secret_files(&config)?;
         let local = NodeName {
@@ -180,7 +187,8 @@ impl ConfigFile {
         validation.map_err(|error| error.to_string())?;
         let version = version_of(&config);
         // Skip the reload if nothing has changed.
-        if version != state.version
+        if new_incarnation
+            || version != state.version
             || state.certificates.as_ref() != Some(&certificates)
             || state.auth_key != auth_key
         {
@@ -188,6 +196,7 @@ impl ConfigFile {
                 version,
                 config,
                 certificates,
+                new_incarnation,
                 auth_key,
             });
             self.reload_requested.notify_one();
@@ -208,8 +217,8 @@ impl Configuration for ConfigFile {
         }
     }
 
-    fn reload(&self, members: &[String]) -> Result<ConfigurationView, RegionError> {
-        match self.try_reload(members) {
+    fn reload(&self, members: &[String], new_incarnation: bool) -> Result<ConfigurationView, RegionError> {
+        match self.try_reload(members, new_incarnation) {
             Ok(()) => Ok(self.view()),
             Err(error) => {
                 self.state.lock().error = Some(error.clone());

@@ -1,8 +1,10 @@
 //! Opens a node's data directory.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::config::ClusterConfig;
+use crate::model::hlc::WallTime;
 use crate::node::bootstrap::stored_bootstrap;
 use crate::node::encryption::Encryption;
 use crate::node::options::NodeOptions;
@@ -22,6 +24,23 @@ pub(super) struct OpenedStore {
     pub(super) disks: Disks,
     pub(super) shards: Arc<FileShards>,
     pub(super) identity: Identity,
+}
+
+/// Stores a new incarnation for a stopped engine. Does nothing on a Raft member, whose region
+/// starts new incarnations through Raft (decision 0046).
+pub(super) async fn retire_incarnation(
+    store: &Arc<RocksStore>,
+    dir: PathBuf,
+    now: WallTime,
+) -> Result<(), StartError> {
+    let store = Arc::clone(store);
+    let retiring = tokio::task::spawn_blocking(move || -> Result<(), StartError> {
+        if stored_bootstrap(store.as_ref())?.region_in_use().is_none() {
+            bump_incarnation(store.as_ref(), &dir, now, None)?;
+        }
+        Ok(())
+    });
+    with_component("the store", retiring.await)?
 }
 
 /// Opens the stores of one engine. `open_disks` runs once the data directory is locked and has been

@@ -18,7 +18,7 @@ use crate::node::cold;
 use crate::node::encryption::Encryption;
 use crate::node::fence::Fence;
 use crate::node::metrics::NodeMetrics;
-use crate::node::open::{SCRATCH_DIRECTORY, open_store};
+use crate::node::open::{SCRATCH_DIRECTORY, open_store, retire_incarnation};
 use crate::node::options::NodeOptions;
 use crate::node::placements::DiskStorage;
 use crate::node::ports::NodePorts;
@@ -190,11 +190,12 @@ impl Node {
     /// Applies a new configuration by gracefully stopping and rebuilding the node's components. The
     /// process, store and HTTP listener stay up, and requests are queued in the meantime. The
     /// caller must have checked that the change is safe for the stored data
-    /// ([`ClusterConfig::validate_reload`]).
+    /// ([`ClusterConfig::validate_reload`]). `new_incarnation` has the effect of
+    /// [`NodeOptions::new_incarnation`].
     ///
     /// After an error, the node may not be serving. The caller can then reload the previous
     /// configuration.
-    pub async fn reload(&mut self, cluster: &ClusterConfig) -> Result<(), StartError> {
+    pub async fn reload(&mut self, cluster: &ClusterConfig, new_incarnation: bool) -> Result<(), StartError> {
         let access = access_rules(cluster, &self.resources.options, self.http_address)?;
         if let (Some(running), Some(auth_key)) = (&self.components, &access.auth_key) {
             let lost = running.assembly.kms_keys().find_lost_with(auth_key).await;
@@ -219,6 +220,9 @@ impl Node {
             // the store.
             fence.close().await?;
             self.unflushed = None;
+        }
+        if new_incarnation {
+            self.resources.force_new_incarnation().await?;
         }
         let network = rebind(cluster, &self.resources.options, &self.resources.supervisor).await?;
         let components = self.resources.assemble(cluster, network, access).await?;
@@ -336,6 +340,15 @@ impl Node {
 }
 
 impl NodeResources {
+    /// Makes every engine continue as a new incarnation. The components must have stopped.
+    async fn force_new_incarnation(&mut self) -> Result<(), StartError> {
+        let now = SystemClock::with_offset_ms(self.options.clock_offset_ms).now();
+        retire_incarnation(&self.store, self.options.data.clone(), now).await?;
+        self.options.new_incarnation = true;
+        self.is_replica_id_confirmed = false;
+        self.placements.force_new_incarnation(now).await
+    }
+
     async fn assemble(
         &self,
         cluster: &ClusterConfig,

@@ -203,8 +203,8 @@ impl PartitionEngine {
             self.stop(format!(
                 "partition {partition} on this node has changes from {} only up to {applied}, \
                  but other regions have them up to {}: the disk has lost acknowledged writes; \
-                 restart with --new-incarnation to recover the changes that remain in other \
-                 regions' logs (reported by {})",
+                 run `atoll config reload --new-incarnation` to recover the changes that remain \
+                 in other regions' logs (reported by {})",
                 last.replica,
                 last.seq,
                 holders.join(" and ")

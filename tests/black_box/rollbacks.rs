@@ -132,6 +132,19 @@ async fn restored_three_node_region_starts_with_the_new_incarnation_option() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn reload_starts_a_new_incarnation_on_request() {
+    let cluster = Cluster::builder().regions(2).start().await;
+    let us = &cluster.nodes_of("us-east")[0];
+    us.put("early", "v").await;
+    let before = us.status().await["incarnation"].as_u64().unwrap();
+    atoll(&["config", "reload", "--new-incarnation", "--endpoint", &us.url()]);
+    us.put("late", "v").await;
+    assert!(us.status().await["incarnation"].as_u64().unwrap() > before);
+    cluster.converged().await;
+    cluster.stop_and_verify().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn restored_follower_catches_up_while_the_region_is_idle() {
     let cluster = Cluster::builder().regions(1).nodes(3).start().await;
     let (restored, intact) = cluster.nodes().split_at(1);

@@ -205,8 +205,12 @@ impl Client {
     }
 
     /// Makes the node reload its configuration file.
-    pub(crate) async fn reload_configuration(&self) -> Result<WithRawJson<Configuration>, ClientError> {
+    pub(crate) async fn reload_configuration(
+        &self,
+        new_incarnation: bool,
+    ) -> Result<WithRawJson<Configuration>, ClientError> {
         let path = RequestPath::new("/v1/cluster/config/reload");
+        let path = path.query_optional("new_incarnation", new_incarnation.then_some("true"));
         self.request_json(Method::POST, path, "reload the configuration")
             .await
     }

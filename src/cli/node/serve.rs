@@ -178,7 +178,7 @@ async fn reload_or_roll_back(
 ) -> Result<bool, StartError> {
     let id = node.id();
     tracing::info!(node = %id, "regions.toml or the certificates have changed; requests are paused during the reload");
-    let Err(error) = node.reload(next).await else {
+    let Err(error) = node.reload(next, file.requests_new_incarnation()).await else {
         tracing::info!(node = %id, "reloaded regions.toml and the certificates");
         file.record(Ok(()));
         return Ok(true);
@@ -187,7 +187,7 @@ async fn reload_or_roll_back(
     tracing::error!(node = %id, error = reason, "cannot apply the new regions.toml or certificates; rolling back to the previous regions.toml");
     // A rejected auth.key has changed nothing, and would be rejected again.
     if !matches!(error, StartError::AuthKeyInUse(_)) {
-        node.reload(previous).await?;
+        node.reload(previous, false).await?;
     }
     file.record(Err(reason));
     Ok(false)

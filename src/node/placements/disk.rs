@@ -5,18 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
 
 use super::storage::{EngineStorage, PlacementStorage};
 use crate::config::ClusterConfig;
+use crate::model::hlc::WallTime;
 use crate::model::placement::CopyId;
 use crate::node::assemble::NodeHooks;
 use crate::node::encryption::Encryption;
 use crate::node::metrics::NodeMetrics;
-use crate::node::open::{OpenedStore, SCRATCH_DIRECTORY, open_store};
+use crate::node::open::{OpenedStore, SCRATCH_DIRECTORY, open_store, retire_incarnation};
 use crate::node::options::NodeOptions;
 use crate::node::start_error::{StartError, with_component};
 use crate::ports::store::Store;
@@ -73,6 +74,8 @@ type CopyLock = Arc<tokio::sync::Mutex<Option<OpenCopy>>>;
 /// The copies in a node's data directory.
 pub(in crate::node) struct DiskStorage {
     options: NodeOptions,
+    /// Overrides [`NodeOptions::new_incarnation`], because a reload can set it.
+    new_incarnation: AtomicBool,
     disks: Disks,
     encryption: Option<Arc<Encryption>>,
     copies: Mutex<BTreeMap<CopyId, CopyLock>>,
@@ -92,8 +95,23 @@ impl DiskStorage {
                 dev_cluster: None,
                 ..options.clone()
             },
+            new_incarnation: AtomicBool::new(options.new_incarnation),
             copies: Mutex::default(),
         }
+    }
+
+    /// Makes every copy continue as a new incarnation. Their engines must have stopped.
+    pub(in crate::node) async fn force_new_incarnation(&self, now: WallTime) -> Result<(), StartError> {
+        self.new_incarnation.store(true, Ordering::Release);
+        let copies = self.copies.lock().clone();
+        for (copy, lock) in copies {
+            let guard = lock.lock().await;
+            if let Some(open) = guard.as_ref() {
+                retire_incarnation(&open.opened.store, self.directory(copy), now).await?;
+                open.is_replica_id_confirmed.store(false, Ordering::Release);
+            }
+        }
+        Ok(())
     }
 
     /// Closes all copies. Their engines must have stopped.
@@ -133,8 +151,10 @@ impl PlacementStorage for DiskStorage {
         hooks: &mut NodeHooks,
     ) -> Result<EngineStorage, StartError> {
         let (directory, config, encryption) = (self.directory(copy), config.clone(), self.encryption.clone());
+        let new_incarnation = self.new_incarnation.load(Ordering::Acquire);
         let options = NodeOptions {
             data: directory.clone(),
+            new_incarnation,
             ..self.options.clone()
         };
         let disks = self.disks.for_placement(copy);
@@ -166,7 +186,7 @@ impl PlacementStorage for DiskStorage {
             identity,
             scratch: directory.join(SCRATCH_DIRECTORY),
             is_replica_id_confirmed: Arc::clone(&open.is_replica_id_confirmed),
-            new_incarnation: self.options.new_incarnation,
+            new_incarnation,
         })
     }
 

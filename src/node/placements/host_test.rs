@@ -308,7 +308,7 @@ async fn directories_survive_reloads_and_are_deleted_with_their_placement() {
     }
     send("PUT", "/v1/data/shop", r#"{"placement": "eu"}"#).await;
     send("PUT", KEY, VALUE).await;
-    Box::pin(node.reload(&config)).await.unwrap();
+    Box::pin(node.reload(&config, false)).await.unwrap();
     until(async || {
         client
             .get(format!("{url}{KEY}").parse().unwrap())

@@ -4,6 +4,7 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::ClusterApi;
@@ -41,8 +42,9 @@ pub(super) async fn get(api: &ClusterApi) -> HttpResult {
     )))
 }
 
-pub(super) async fn reload(api: &ClusterApi) -> HttpResult {
-    let view = api.node_admin.reload_configuration()?;
+pub(super) async fn reload(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let new_incarnation = http.query.flag("new_incarnation")?;
+    let view = api.node_admin.reload_configuration(new_incarnation)?;
     Ok(responses::json_with_status(
         StatusCode::ACCEPTED,
         &Configuration::from(view),

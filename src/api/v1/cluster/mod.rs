@@ -203,8 +203,14 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/config/reload",
         "Reloads regions.toml. The file is validated immediately and applied within seconds. \
          Requests wait while it is being applied.",
-        Handler::Operators("config.reload", |api, _| Box::pin(configuration::reload(api))),
+        Handler::Operators("config.reload", |api, http| {
+            Box::pin(configuration::reload(api, http))
+        }),
     )
+    .query(&[Text(
+        "new_incarnation",
+        "If `true`, also starts a new incarnation, after the node has lost acknowledged writes",
+    )])
     .responses(
         202,
         "Any changes are being applied",

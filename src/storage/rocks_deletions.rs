@@ -134,12 +134,18 @@ impl Deletions {
         }
         if self.can_free_rows(db, free_bytes) {
             let freed = &self.bytes[Family::Rows as usize];
-            freed.unflushed.store(0, Ordering::Relaxed);
-            freed.flushed.store(0, Ordering::Relaxed);
+            let newly_freed = freed.unflushed.swap(0, Ordering::Relaxed);
+            freed.flushed.fetch_add(newly_freed, Ordering::Relaxed);
+            let errors = || db.property_int_value("rocksdb.background-errors");
+            let errors_before = errors()?;
             self.log_rounds.store(LOG_ROUNDS, Ordering::Relaxed);
             let mut options = CompactOptions::default();
             options.set_exclusive_manual_compaction(false);
             compact_within(db, Family::Rows, None, &options, free_bytes)?;
+            // A manual compaction returns no error if concurrent writes have used up its space.
+            if errors()? == errors_before {
+                freed.flushed.store(0, Ordering::Relaxed);
+            }
         }
         Ok(())
     }

@@ -182,6 +182,10 @@ impl Executor {
 
     /// Runs the steps that only the executing node needs.
     async fn prepare_locally(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+        // The request may have waited for a resync that found no data in any region.
+        if self.scope.placement.is_some() {
+            self.check_restore(execution).await?;
+        }
         if self.missed_bindings.may_affect(execution.request) {
             Box::pin(self.missed_bindings.catch_up(execution)).await?;
         }
@@ -274,7 +278,9 @@ impl Executor {
         };
         let name = id.name;
         let has_other_regions = self.placements.regions(name) != [self.identity.region];
-        if has_other_regions && self.replicas.is_resyncing() {
+        // A resync may still deliver the confirmation. No request runs locally until then.
+        let system = PartitionScope::Partition(SYSTEM_PARTITION);
+        if has_other_regions && self.replicas.pending_resync(system).is_some() {
             return Ok(());
         }
         Err(RegionError::unavailable(format!(
@@ -305,7 +311,7 @@ impl Executor {
         if is_exempt || self.check_restored().is_ok() {
             return Ok(());
         }
-        let _ = timeout_at(execution.deadline, self.confirm_restored()).await;
+        let _ = Box::pin(timeout_at(execution.deadline, self.confirm_restored())).await;
         self.check_restored()
     }
 

@@ -143,8 +143,11 @@ impl Deletions {
             options.set_exclusive_manual_compaction(false);
             compact_within(db, Family::Rows, None, &options, free_bytes)?;
             // A manual compaction returns no error if concurrent writes have used up its space.
-            if errors()? == errors_before {
-                freed.flushed.store(0, Ordering::Relaxed);
+            // Halving the estimate limits the retries, in case the estimate was too high.
+            let has_failed = errors()? != errors_before;
+            let estimate = freed.flushed.swap(0, Ordering::Relaxed);
+            if has_failed {
+                freed.flushed.store(estimate / 2, Ordering::Relaxed);
             }
         }
         Ok(())

@@ -35,6 +35,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 use crate::model::lock::LockRejection;
 use crate::model::object::parse_version_id;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::policy::RequestContext;
 use crate::model::record::RecordType;
 use crate::model::request::{
@@ -313,6 +314,11 @@ impl Call {
                 session: SessionToken::default(),
                 at_home: false,
             }),
+            None if api.scope.placement.is_some() && !api.groups.holds(SYSTEM_PARTITION) => {
+                let reason =
+                    "this node is resyncing the bucket's placement: try again, or use another region";
+                Err(RegionError::unavailable(reason).into())
+            }
             None => {
                 api.objects.records.executor.confirm_restored().await?;
                 Err(no_such_bucket())

@@ -129,7 +129,7 @@ impl Claim {
         Err(self.conflict(target, "it contains changes that this cluster is missing"))
     }
 
-    /// Makes this cluster the confirmed owner. Without `is_forced`, only checks the ownership.
+    /// Makes this cluster the confirmed owner. Without `is_forced`, only renews the ownership.
     pub(super) async fn take(&self, target: &Target, is_forced: bool) -> Result<(), BackupError> {
         if is_forced {
             while !Box::pin(self.force(target)).await? {
@@ -137,7 +137,10 @@ impl Claim {
             }
             tracing::warn!(location = %target.location, "claimed {} by force", self.purpose);
         }
-        self.prove(target).await.map(drop)
+        self.prove(target).await?;
+        // A renewal marks earlier copies of this node as outdated. The worker reports a failure.
+        let _ = Box::pin(self.renew(target)).await;
+        Ok(())
     }
 
     /// Replaces the `owner` file. Returns `false` if another write came first.

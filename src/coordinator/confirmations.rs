@@ -72,9 +72,20 @@ impl Confirmations {
         deadline: Instant,
         admission: &Admission,
     ) -> Result<(), String> {
+        self.confirm_in_regions(self.regions.all(), deadline, admission)
+            .await
+    }
+
+    /// Like [`Self::confirm_settings`], but waits only for `regions`.
+    pub(crate) async fn confirm_in_regions(
+        &self,
+        regions: Vec<RegionId>,
+        deadline: Instant,
+        admission: &Admission,
+    ) -> Result<(), String> {
         let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
         let change = &self.settings_token();
-        let confirming = self.regions.all().into_iter().map(|region| async move {
+        let confirming = regions.into_iter().map(|region| async move {
             let confirmed = retry_until(deadline, || self.confirm_in(region, change, deadline)).await;
             confirmed.is_err().then(|| region.to_string())
         });

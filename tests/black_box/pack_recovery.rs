@@ -295,8 +295,9 @@ async fn encrypted_disks_are_adopted_after_two_nodes_lose_their_data_directories
         node.kill();
         fs::remove_dir_all(node.data()).unwrap();
     }
+    // A replacement serves requests only after it has been added.
     for node in lost {
-        node.start().await;
+        node.spawn(&[]);
     }
     let recover = ["node", "recover", "us-east-2", "us-east-3", "--yes", "--force"];
     wait_until("the region has detected the loss", async || {

@@ -17,6 +17,7 @@ use crate::api::state::ClusterApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::{path, responses};
 use crate::catalog::restore::RestoreState;
+use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::{PartitionCount, RegionId};
 use crate::model::placement::{self, Transit};
 
@@ -197,7 +198,8 @@ async fn delete(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn open(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let id = api.placement_admin.get(path::name(http.params[0])?)?.id;
+    let placement = api.placement_admin.get(path::name(http.params[0])?)?;
+    let id = placement.id;
     if !http.query.flag("force")? {
         return Err(Problem::invalid(
             "the placement would report its lost data as nonexistent: restore it with `atoll backup \
@@ -209,9 +211,17 @@ async fn open(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         .await?;
     let admission = api.admitter.admit_unlimited()?;
     let confirmations = &api.iam.executor.settings.confirmations;
-    confirmations
-        .confirm_where_reachable(deadline(api, http)?, &admission)
+    let members = placement.linked().collect();
+    let confirmed = confirmations
+        .confirm_in_regions(members, deadline(api, http)?, &admission)
         .await;
+    confirmed.map_err(|missing| RegionError::TimedOut {
+        reason: format!(
+            "placement {} stays closed in {missing} until the change arrives there: see `atoll status`",
+            id.name
+        ),
+        committed: Committed::Unknown,
+    })?;
     get(api, http).await
 }
 

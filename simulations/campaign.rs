@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use crate::departures;
 use crate::evidence::Violation;
+use crate::handoffs;
 use crate::locks;
 use crate::lost_quorum;
 use crate::mix::Mix;
@@ -164,6 +165,8 @@ pub enum Campaign {
     Tickets,
     /// Object Lock under deletes, takeovers and wrong clocks.
     Locks,
+    /// Release consistency and read-after-create for objects.
+    Handoffs,
     /// Erasure coding, repair and tiering under crashes and lost shards.
     Packs,
     /// Node replacements and snapshot restores in a region with objects.
@@ -183,7 +186,8 @@ impl Campaign {
             Self::Splits => splits::mix(seed),
             Self::LostQuorums => lost_quorum::mix(seed),
             Self::Regions => regions::mix(seed),
-            Self::Locks => locks::mix(seed),
+            Self::Handoffs => handoffs::mix(seed),
+Self::Locks => locks::mix(seed),
             Self::Packs => packs::mix(seed),
             Self::Procedures => procedures::mix(seed),
             Self::Upgrades => upgrades::mix(seed),
@@ -201,7 +205,8 @@ impl Campaign {
             Self::Splits => (&splits::REQUIRED, 3 * splits::CYCLE),
             Self::LostQuorums => (&lost_quorum::REQUIRED, lost_quorum::SEEDS_THAT_REACH_ALL),
             Self::Regions => (&regions::REQUIRED, regions::SEEDS_THAT_REACH_ALL),
-            Self::Locks => (&locks::REQUIRED, locks::SEEDS_THAT_REACH_ALL),
+            Self::Handoffs => (&handoffs::REQUIRED, handoffs::CYCLE),
+Self::Locks => (&locks::REQUIRED, locks::SEEDS_THAT_REACH_ALL),
             Self::Packs => (&packs::REQUIRED, packs::SEEDS_THAT_REACH_ALL),
             Self::Procedures => (&procedures::REQUIRED, procedures::SEEDS_THAT_REACH_ALL),
             Self::Upgrades => (&upgrades::REQUIRED, upgrades::SEEDS_THAT_REACH_ALL),

@@ -25,6 +25,7 @@ mod feeds;
 mod finals;
 mod flags;
 mod groups;
+mod handoffs;
 mod health;
 mod hubs;
 mod local_replicas;
@@ -107,6 +108,9 @@ struct Arguments {
     /// Replace all nodes in turn, or restore a majority from snapshots, in a region with objects.
     #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "packs", "upgrades", "mutations", "scenarios", "scenario", "bug"])]
     procedures: bool,
+    /// Pass objects between regions through conditional writes, with hubs and placements.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "packs", "upgrades", "procedures", "mutations", "scenarios", "scenario", "bug"])]
+    handoffs: bool,
     /// Print the traffic and lag of mesh and hub topologies with up to 30 regions.
     #[arg(long, exclusive = true)]
     topologies: bool,
@@ -153,6 +157,7 @@ fn main() -> ExitCode {
         false if arguments.lost_quorums => Campaign::LostQuorums,
         false if arguments.splits => Campaign::Splits,
         false if arguments.regions => Campaign::Regions,
+        false if arguments.handoffs => Campaign::Handoffs,
         false if arguments.locks => Campaign::Locks,
         false if arguments.packs => Campaign::Packs,
         false if arguments.procedures => Campaign::Procedures,

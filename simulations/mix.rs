@@ -166,6 +166,10 @@ pub struct Mix {
     pub sale: Option<Sale>,
     /// Replaces the usual workload and checkers with those of [`crate::locks`].
     pub has_locks: bool,
+    /// Replaces the usual workload and checkers with those of [`crate::handoffs`].
+    pub has_handoffs: bool,
+    /// Whether the nodes can run the engine of a placement.
+    pub has_placement: bool,
     /// Replaces the usual workload and checkers with those of [`crate::packs`].
     pub has_packs: bool,
     /// Replaces the usual workload and checkers with those of [`crate::procedures`].
@@ -232,7 +236,7 @@ impl Mix {
             rollback: None,
             departure: None,
             sale: None,
-            has_locks: false,
+            has_locks: false, has_handoffs: false, has_placement: false,
             has_packs: false,
             procedure: None,
             is_upgrade: false,

@@ -81,7 +81,7 @@ fn content_number(bytes: &[u8]) -> Option<u64> {
 }
 
 /// Builds an S3 request.
-fn request(method: Method, path: &str, body: Bytes) -> Request<Body> {
+pub fn request(method: Method, path: &str, body: Bytes) -> Request<Body> {
     let mut request = Request::builder().method(method).uri(path).extension(S3Port);
     request = request.header(header::HOST, "atoll");
     if !body.is_empty() {

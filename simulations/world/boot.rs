@@ -273,15 +273,16 @@ impl Boot {
         let (identity, cluster) = (self.identity()?, self.cluster());
         let committer: Arc<dyn Committer> = Arc::<SimCommitter>::clone(committer);
         let fence = Fence::new(committer);
+let placement = self.machine.placement.as_ref();
         let ports = NodePorts {
-            placements: None,
+            placements: placement.map(|disk| disk.mount(Arc::new(self.clock()))),
             parent: None,
             supervisor: Arc::clone(supervisor),
             clock: Arc::new(self.clock()),
             entropy: Arc::clone(&self.entropy),
             store: Arc::<SimDisk>::clone(&self.machine.disk),
             committer: Arc::<Fence>::clone(&fence),
-            chunks: Arc::new(SimChunks::open(&self.machine, Arc::new(self.clock()))),
+            chunks: Arc::new(SimChunks::open(&self.machine.disk, Arc::new(self.clock()))),
             shards: Arc::<MemoryShards>::clone(&self.machine.disk.shards),
             cold: self.machine.cold.clone().map(|store| ColdTier::new(store)),
             network: Arc::new(self.machine.fabric.open(self.machine.site)),

@@ -13,23 +13,19 @@ use atoll::storage::MemoryChunks;
 use bytes::Bytes;
 
 use super::disk::SimDisk;
-use super::process::Machine;
-use super::recorder::Recorder;
 
 /// The chunk store of one process.
 pub struct SimChunks {
     memory: MemoryChunks,
     disk: Arc<SimDisk>,
-    recorder: Recorder,
 }
 
 impl SimChunks {
-    /// Opens the chunk store on a machine's disk.
-    pub fn open(machine: &Machine, clock: Arc<dyn Clock>) -> Self {
+    /// Opens the chunk store on a disk.
+    pub fn open(disk: &Arc<SimDisk>, clock: Arc<dyn Clock>) -> Self {
         Self {
-            memory: MemoryChunks::open(machine.disk.chunks(), clock),
-            disk: Arc::clone(&machine.disk),
-            recorder: machine.fabric.recorder.clone(),
+            memory: MemoryChunks::open(disk.chunks(), clock),
+            disk: Arc::clone(disk),
         }
     }
 }
@@ -68,9 +64,9 @@ impl ChunkStore for SimChunks {
     async fn remove(&self, ids: &[ChunkId], idle: Duration, is_used: IsUsed) -> Result<u64, ChunkError> {
         let removed = self.memory.remove(ids, idle, is_used).await?;
         if removed > 0 {
-            self.recorder.reached("unreferenced chunks removed");
+            self.disk.recorder.reached("unreferenced chunks removed");
             if idle.is_zero() {
-                self.recorder.reached("chunks swept because of a quota");
+                self.disk.recorder.reached("chunks swept because of a quota");
             }
         }
         Ok(removed)

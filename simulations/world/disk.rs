@@ -76,7 +76,7 @@ pub struct SimDisk {
     state: Mutex<State>,
     dice: Dice,
     speed: DiskSpeed,
-    recorder: Recorder,
+    pub recorder: Recorder,
 }
 
 /// The effect of a crash on the in-flight write.

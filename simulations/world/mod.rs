@@ -12,6 +12,7 @@ pub mod disk;
 mod gateway;
 mod membership;
 pub mod network;
+mod placement;
 mod process;
 pub mod raft_state;
 pub mod recorder;
@@ -37,6 +38,7 @@ pub use self::membership::Membership;
 use self::disk::{CrashedWrite, DiskSpeed, SimDisk};
 use self::gateway::Endpoints;
 use self::network::{Fabric, Paths};
+use self::placement::PlacementDisk;
 use self::process::{ExitReason, Machine, Process, ProcessStatus};
 use self::recorder::{Events, Recorder};
 use self::site::{Site, sites_of};
@@ -119,6 +121,7 @@ impl World {
                 // Only a joining region's configuration lists that region.
                 cluster: Arc::clone(cluster.region(&site.region).map_or(&machines, |_| &cluster)),
                 disk: Arc::new(SimDisk::new(site, mix.disk, dice, recorder.clone())),
+placement: mix.has_placement.then(|| Arc::new(PlacementDisk::new(site, mix))),
                 cold: cold.get(&site.region).cloned(),
                 clock: Arc::default(),
                 fabric: fabric.clone(),

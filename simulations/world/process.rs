@@ -16,6 +16,7 @@ use super::boot::{Boot, PendingReplies};
 use super::disk::{CrashedWrite, SimDisk};
 use super::gateway::Incoming;
 use super::network::Fabric;
+use super::placement::PlacementDisk;
 use super::site::Site;
 use super::time::{self, Anchor, SimClock};
 use crate::dice::Dice;
@@ -30,6 +31,7 @@ pub struct Machine {
     pub site: Site,
     pub cluster: Arc<ClusterConfig>,
     pub disk: Arc<SimDisk>,
+    pub placement: Option<Arc<PlacementDisk>>,
     /// The region's cold store, if it has one.
     pub cold: Option<Arc<MemoryCold>>,
     pub clock: Arc<SimClock>,
@@ -47,6 +49,7 @@ pub struct Machine {
 impl Machine {
     /// Simulates a power loss and returns its effect on the in-flight write.
     pub fn lose_power(&mut self) -> CrashedWrite {
+if let Some(placement) = &self.placement { placement.lose_power(); }
         let crashed_write = self.disk.crash();
         // In a multi-node region, a torn write is equivalent to a lost write: it was never
         // acknowledged, and the other replicas have all committed entries.

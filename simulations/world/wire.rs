@@ -1,6 +1,6 @@
 //! A simulated connection that carries streams of frames between two nodes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,8 +59,10 @@ struct State {
     streams_opened: u64,
     /// Total size of the frames that each side has sent.
     sent_bytes: [u64; 2],
-    /// Whether the connection is one hop of a tunnel.
-    is_tunnel: bool,
+    /// Whether the connection is one hop of a tunnel, or belongs to the engine of a placement.
+    is_opaque: bool,
+    /// The streams of proxied requests, whose frames are not messages.
+    proxied: BTreeSet<u64>,
     /// Bytes in flight across all streams.
     bytes: usize,
 }
@@ -203,14 +205,14 @@ impl Wire {
 
     /// Records a frame sent by `side`, and returns whether the frame opens a lane. The reports in
     /// a tunnel are not the sender's own, and have already been recorded on a direct link.
-    fn record(&self, side: usize, frame: &[u8]) -> bool {
+    fn record(&self, side: usize, stream: u64, frame: &[u8]) -> bool {
         let mut state = self.lock();
         if state.sent_bytes == [0, 0] {
-            state.is_tunnel = matches!(Message::decode(frame), Ok(Message::OpenTunnel(_)));
+            state.is_opaque = matches!(Message::decode(frame), Ok(Message::OpenTunnel(_) | Message::Placement(_)));
         }
         state.sent_bytes[side] += frame.len() as u64;
         let (from, to) = (self.sites[side], self.sites[1 - side]);
-        !state.is_tunnel && self.fabric.recorder.record_frame(from, to, frame)
+        !state.is_opaque && !state.proxied.contains(&stream) && self.fabric.recorder.record_frame(from, to, frame)
     }
 
     pub fn bytes_in_flight(&self) -> u64 {
@@ -428,7 +430,11 @@ impl FrameSender for Sender {
         let is_first = !std::mem::replace(&mut self.is_announced, true);
         let (wire, side) = (&self.handle.wire, self.handle.side);
         let other = 1 - side;
-        let opens_lane = wire.record(side, &frame);
+        let is_remote = wire.sites[side].region != wire.sites[other].region;
+        if is_first && is_remote && matches!(Message::decode(&frame), Ok(Message::Proxy(_))) {
+            wire.lock().proxied.insert(self.id);
+        }
+        let opens_lane = wire.record(side, self.id, &frame);
         let (transit_time, is_duplicated) = wire.fabric.sample_transit(&wire.towards[other], frame.len());
         let mut state = wire.lock();
         let pipes = state.streams.get_mut(&self.id);

@@ -104,12 +104,22 @@ pub struct Client {
 }
 
 impl Client {
-    pub fn new(mix: &Mix, world: &World, region: RegionId, phase: Phase, observed: Arc<Mutex<Observed>>) -> Self {
+    pub fn new(
+        mix: &Mix,
+        world: &World,
+        region: RegionId,
+        phase: Phase,
+        observed: Arc<Mutex<Observed>>,
+    ) -> Self {
         let id = observed.lock().next_number();
         Self {
             gateway: world.gateway(),
             region,
-            other_regions: world.regions().into_iter().filter(|other| *other != region).collect(),
+            other_regions: world
+                .regions()
+                .into_iter()
+                .filter(|other| *other != region)
+                .collect(),
             phase,
             tick: mix.tick,
             dice: Dice::new(mix.seed, &format!("handoff client {id}")),
@@ -136,24 +146,39 @@ impl Client {
 
     /// Returns the response if it is a success, a missing key or a failed precondition.
     async fn send(&self, region: RegionId, request: Request<Body>) -> Option<Response<Bytes>> {
-        let target = format!("{} {} in {region}, sent at {}", request.method(), request.uri(), time::now());
+        let target = format!(
+            "{} {} in {region}, sent at {}",
+            request.method(),
+            request.uri(),
+            time::now()
+        );
         self.observed.lock().requests += 1;
         match self.gateway.call(region, request, self.tick, TIMEOUT).await {
-            CallResult::Responded(response) if matches!(response.status().as_u16(), 200 | 204 | 404 | 412) => {
-                self.recorder.event(format_args!("{target}: {} {:?}", response.status(), number_in(&response)));
+            CallResult::Responded(response)
+                if matches!(response.status().as_u16(), 200 | 204 | 404 | 412) =>
+            {
+                self.recorder.event(format_args!(
+                    "{target}: {} {:?}",
+                    response.status(),
+                    number_in(&response)
+                ));
                 return Some(response);
             }
             other if self.phase == Phase::Healthy => {
-                self.recorder.report_violation("handoffs", format!("{target}, failed without a fault: {other:?}"));
+                self.recorder
+                    .report_violation("handoffs", format!("{target}, failed without a fault: {other:?}"));
             }
-            CallResult::Responded(response) => self.recorder.event(format_args!("{target}: {:?}", response.body())),
+            CallResult::Responded(response) => self
+                .recorder
+                .event(format_args!("{target}: {:?}", response.body())),
             _ => self.recorder.event(format_args!("{target}: no response")),
         }
         None
     }
 
     async fn get(&self, region: RegionId, key: &str) -> Option<Response<Bytes>> {
-        self.send(region, object_request(Method::GET, key, String::new())).await
+        self.send(region, object_request(Method::GET, key, String::new()))
+            .await
     }
 
     async fn put(&self, key: &str, number: u64) -> Option<()> {
@@ -161,15 +186,22 @@ impl Client {
         if self.dice.percent(CHUNKED_PERCENT) {
             body.push_str(&" ".repeat(OBJECT_INLINE_BYTES_MAX));
         }
-        let response = self.send(self.region, object_request(Method::PUT, key, body)).await?;
+        let response = self
+            .send(self.region, object_request(Method::PUT, key, body))
+            .await?;
         response.status().is_success().then_some(())
     }
 
     /// Writes an object if it has `etag`, or if it is absent and `etag` is `None`.
     async fn put_if(&self, key: &str, number: u64, etag: Option<HeaderValue>) -> Option<StatusCode> {
         let mut put = object_request(Method::PUT, key, number.to_string());
-        let name = if etag.is_some() { header::IF_MATCH } else { header::IF_NONE_MATCH };
-        put.headers_mut().insert(name, etag.unwrap_or(HeaderValue::from_static("*")));
+        let name = if etag.is_some() {
+            header::IF_MATCH
+        } else {
+            header::IF_NONE_MATCH
+        };
+        put.headers_mut()
+            .insert(name, etag.unwrap_or(HeaderValue::from_static("*")));
         Some(self.send(self.region, put).await?.status())
     }
 
@@ -235,16 +267,24 @@ impl Client {
         if self.put_if(&key, token, None).await? != StatusCode::OK {
             return Some(());
         }
-        let held = Lock { is_held: true, ..Lock::default() };
+        let held = Lock {
+            is_held: true,
+            ..Lock::default()
+        };
         let mut lock = self.observed.lock().locks.insert(id, held).unwrap_or_default();
         if lock.is_held {
-            self.recorder.report_violation(RELEASE, format!("{} acquired {key} while it was held", self.region));
+            self.recorder.report_violation(
+                RELEASE,
+                format!("{} acquired {key} while it was held", self.region),
+            );
         }
         self.check(lock.guarded.clone(), LOCKED).await;
         let number = self.write_data().await?;
         lock.guarded.extend(self.published(number));
         self.observed.lock().locks.insert(id, lock);
-        self.send(self.region, object_request(Method::DELETE, &key, String::new())).await.map(drop)
+        self.send(self.region, object_request(Method::DELETE, &key, String::new()))
+            .await
+            .map(drop)
     }
 
     /// Writes data and then creates a commit file, as Delta Lake does.
@@ -256,7 +296,8 @@ impl Client {
         if status == StatusCode::OK {
             self.observed.lock().last_committed = Some(number);
         } else {
-            self.recorder.report_violation(RELEASE, format!("the only write of {key} returned {status}"));
+            self.recorder
+                .report_violation(RELEASE, format!("the only write of {key} returned {status}"));
         }
         Some(())
     }
@@ -271,7 +312,8 @@ impl Client {
         if status == StatusCode::PRECONDITION_FAILED {
             self.check(self.published(number), REJECTED).await;
         } else {
-            self.recorder.report_violation(RELEASE, format!("a second write of {key} returned {status}"));
+            self.recorder
+                .report_violation(RELEASE, format!("a second write of {key} returned {status}"));
         }
         Some(())
     }
@@ -284,7 +326,9 @@ impl Client {
         let key = commit_key(number);
         if self.dice.percent(50) {
             let path = format!("{BUCKET}?list-type=2&prefix={key}");
-            let listing = self.send(self.region, request(Method::GET, &path, Bytes::new())).await?;
+            let listing = self
+                .send(self.region, request(Method::GET, &path, Bytes::new()))
+                .await?;
             if String::from_utf8_lossy(listing.body()).contains("<Key>") {
                 self.check(self.published(number), LISTED).await;
             }
@@ -322,7 +366,11 @@ impl Client {
         if number_in(&response) == Some(number) {
             self.recorder.reached(CREATED);
         } else {
-            let detail = format!("{reader} returned {} for {key}, which {} had created", response.status(), self.region);
+            let detail = format!(
+                "{reader} returned {} for {key}, which {} had created",
+                response.status(),
+                self.region
+            );
             self.recorder.report_violation("read_after_create", detail);
         }
         Some(())

@@ -98,7 +98,11 @@ fn set_up(world: &mut World, region: RegionId, build: impl Fn() -> Request<Body>
         }
         run_for(world, SECOND);
     }
-    Err(format!("{} failed in {region}: {:?}", build().uri(), failures.last()))
+    Err(format!(
+        "{} failed in {region}: {:?}",
+        build().uri(),
+        failures.last()
+    ))
 }
 
 /// Creates the bucket. A placement omits the first region, which then proxies its requests.
@@ -111,7 +115,9 @@ fn create_bucket(mix: &Mix, world: &mut World) -> Result<(), String> {
         let names: Vec<String> = members.iter().map(ToString::to_string).collect();
         set_up(world, home, || {
             let body = Body::from(format!(r#"{{"regions": {names:?}}}"#));
-            Request::put("/v1/cluster/placements/most").body(body).expect("the path is valid")
+            Request::put("/v1/cluster/placements/most")
+                .body(body)
+                .expect("the path is valid")
         })?;
     }
     let location = if mix.has_placement { PLACED } else { "" };
@@ -129,7 +135,9 @@ fn create_bucket(mix: &Mix, world: &mut World) -> Result<(), String> {
 /// Returns two new clients for each region.
 fn clients(mix: &Mix, world: &World, phase: Phase, observed: &Arc<Mutex<Observed>>) -> Vec<Client> {
     let regions = world.regions().repeat(2).into_iter();
-    regions.map(|region| Client::new(mix, world, region, phase, Arc::clone(observed))).collect()
+    regions
+        .map(|region| Client::new(mix, world, region, phase, Arc::clone(observed)))
+        .collect()
 }
 
 fn run_healthy(mix: &Mix, world: &mut World, observed: &Arc<Mutex<Observed>>) -> Result<(), String> {
@@ -137,10 +145,17 @@ fn run_healthy(mix: &Mix, world: &mut World, observed: &Arc<Mutex<Observed>>) ->
     let clients = clients(mix, world, Phase::Healthy, observed);
     let running = join_all(clients.into_iter().map(|client| client.run(until)));
     let finished = run_client_task(world, mix.settle_time, |_| running);
-    finished.map(drop).ok_or_else(|| "the clients did not finish".to_owned())
+    finished
+        .map(drop)
+        .ok_or_else(|| "the clients did not finish".to_owned())
 }
 
-fn run_phases(mix: &Mix, world: &mut World, chaos: &mut Chaos, observed: &Arc<Mutex<Observed>>) -> Result<(), String> {
+fn run_phases(
+    mix: &Mix,
+    world: &mut World,
+    chaos: &mut Chaos,
+    observed: &Arc<Mutex<Observed>>,
+) -> Result<(), String> {
     create_bucket(mix, world)?;
     run_healthy(mix, world, observed)?;
     let until = world.now() + mix.duration;

@@ -273,7 +273,7 @@ impl Boot {
         let (identity, cluster) = (self.identity()?, self.cluster());
         let committer: Arc<dyn Committer> = Arc::<SimCommitter>::clone(committer);
         let fence = Fence::new(committer);
-let placement = self.machine.placement.as_ref();
+        let placement = self.machine.placement.as_ref();
         let ports = NodePorts {
             placements: placement.map(|disk| disk.mount(Arc::new(self.clock()))),
             parent: None,

@@ -121,7 +121,7 @@ impl World {
                 // Only a joining region's configuration lists that region.
                 cluster: Arc::clone(cluster.region(&site.region).map_or(&machines, |_| &cluster)),
                 disk: Arc::new(SimDisk::new(site, mix.disk, dice, recorder.clone())),
-placement: mix.has_placement.then(|| Arc::new(PlacementDisk::new(site, mix))),
+                placement: mix.has_placement.then(|| Arc::new(PlacementDisk::new(site, mix))),
                 cold: cold.get(&site.region).cloned(),
                 clock: Arc::default(),
                 fabric: fabric.clone(),

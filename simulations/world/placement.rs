@@ -68,8 +68,18 @@ struct Mounted {
 
 #[async_trait]
 impl PlacementStorage for Mounted {
-    async fn open(&self, copy: CopyId, config: &ClusterConfig, _: &mut NodeHooks) -> Result<EngineStorage, StartError> {
-        let PlacementDisk { site, disk, has_torn_tail, .. } = self.stored.as_ref();
+    async fn open(
+        &self,
+        copy: CopyId,
+        config: &ClusterConfig,
+        _: &mut NodeHooks,
+    ) -> Result<EngineStorage, StartError> {
+        let PlacementDisk {
+            site,
+            disk,
+            has_torn_tail,
+            ..
+        } = self.stored.as_ref();
         *self.stored.copy.lock() = Some(copy);
         let path = Path::new("simulated");
         let expected = ExpectedIdentity {
@@ -101,6 +111,9 @@ impl PlacementStorage for Mounted {
     }
 
     async fn delete(&self, copy: CopyId) -> io::Result<()> {
-        panic!("{} deleted {copy}, although its region is still in the placement", self.stored.site)
+        panic!(
+            "{} deleted {copy}, although its region is still in the placement",
+            self.stored.site
+        )
     }
 }

@@ -49,7 +49,9 @@ pub struct Machine {
 impl Machine {
     /// Simulates a power loss and returns its effect on the in-flight write.
     pub fn lose_power(&mut self) -> CrashedWrite {
-if let Some(placement) = &self.placement { placement.lose_power(); }
+        if let Some(placement) = &self.placement {
+            placement.lose_power();
+        }
         let crashed_write = self.disk.crash();
         // In a multi-node region, a torn write is equivalent to a lost write: it was never
         // acknowledged, and the other replicas have all committed entries.

@@ -208,11 +208,16 @@ impl Wire {
     fn record(&self, side: usize, stream: u64, frame: &[u8]) -> bool {
         let mut state = self.lock();
         if state.sent_bytes == [0, 0] {
-            state.is_opaque = matches!(Message::decode(frame), Ok(Message::OpenTunnel(_) | Message::Placement(_)));
+            state.is_opaque = matches!(
+                Message::decode(frame),
+                Ok(Message::OpenTunnel(_) | Message::Placement(_))
+            );
         }
         state.sent_bytes[side] += frame.len() as u64;
         let (from, to) = (self.sites[side], self.sites[1 - side]);
-        !state.is_opaque && !state.proxied.contains(&stream) && self.fabric.recorder.record_frame(from, to, frame)
+        !state.is_opaque
+            && !state.proxied.contains(&stream)
+            && self.fabric.recorder.record_frame(from, to, frame)
     }
 
     pub fn bytes_in_flight(&self) -> u64 {

@@ -9,7 +9,7 @@ import traceback
 from cluster import Failed, Skipped
 
 # Inherited variables with these prefixes could point clients at another store or cluster.
-CLEARED_ENV_PREFIXES = ("ATOLL_", "AWS_", "OTEL_", "RCLONE_", "RESTIC_", "RUST_LOG")
+CLEARED_ENV_PREFIXES = ("ATOLL_", "AWS_", "OTEL_", "RCLONE_", "RESTIC_", "RUST_LOG", "TF_")
 
 
 def prepare_environment():

@@ -4,6 +4,7 @@ import argparse
 import sys
 import tempfile
 
+import applications
 import backups
 import console
 import encryption
@@ -58,6 +59,14 @@ CASES = {
     "soak": soak,
     "object-lock": object_lock,
     "locked-backups": locked_backups,
+    "opentofu-loss": applications.opentofu_loss,
+    "opentofu-pause": applications.opentofu_pause,
+    "opentofu-cuts": applications.opentofu_cuts,
+    "iceberg": applications.iceberg,
+    "delta": applications.delta,
+    "restic": applications.restic,
+    "rclone": applications.rclone,
+    "round-trips": applications.round_trips,
     "handlers": handlers,
     "disks": storage.disks,
     "erasure-coding": storage.erasure_coding,

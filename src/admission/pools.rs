@@ -53,9 +53,18 @@ pub enum Queue {
     Gathers,
     /// Reads that span many partitions and request a read index from the leader of each partition.
     CatchUps,
-    /// Requests forwarded to other nodes. Each occupies a QUIC stream, including while it waits on
+    /// Requests forwarded to other regions. Each occupies a QUIC stream, including while it waits on
     /// the remote node.
     ForwardedRequests,
+    /// Requests forwarded to another node of this region. Each occupies a QUIC stream.
+    NodeRequests,
+    /// Queries of other regions that need no further permit. Each occupies a QUIC stream.
+    ///
+    /// One request can pass through `ForwardedRequests`, `NodeRequests` and this queue, in that
+    /// order and on different nodes. With a common queue, two busy nodes would deadlock.
+    RegionQueries,
+    /// Keys of bulk deletes that are in flight, beyond one per request.
+    BulkDeletes,
     /// Writes forwarded to a partition leader. They share a limited number of RPC slots with Raft
     /// traffic, and each permit represents one slot.
     ForwardedWrites,
@@ -68,7 +77,7 @@ pub enum Queue {
 }
 
 impl Queue {
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 16] = [
         Self::Uploads,
         Self::StoredChunks,
         Self::ReadChunks,
@@ -78,6 +87,9 @@ impl Queue {
         Self::Gathers,
         Self::CatchUps,
         Self::ForwardedRequests,
+        Self::NodeRequests,
+        Self::RegionQueries,
+        Self::BulkDeletes,
         Self::ForwardedWrites,
         Self::Merges,
         Self::ProxiedRequests,
@@ -97,6 +109,9 @@ impl Queue {
             Self::Gathers => ("gathers", limits::GATHERS_MAX),
             Self::CatchUps => ("catch_ups", limits::CATCH_UPS_MAX),
             Self::ForwardedRequests => ("forwarded_requests", limits::FORWARDED_REQUESTS_MAX),
+            Self::NodeRequests => ("node_requests", limits::FORWARDED_REQUESTS_MAX),
+            Self::RegionQueries => ("region_queries", limits::FORWARDED_REQUESTS_MAX),
+            Self::BulkDeletes => ("bulk_deletes", limits::BULK_DELETES_MAX),
             Self::ForwardedWrites => ("forwarded_writes", limits::FORWARDED_WRITE_SLOTS_MAX),
             Self::Merges => ("merges", limits::MERGES_MAX),
             Self::ProxiedRequests => ("proxied_requests", limits::PROXIED_REQUESTS_MAX),

@@ -359,7 +359,7 @@ impl<'a> Guard<'a> {
     async fn catch_up_with_majority(&self) -> Result<(), RegionError> {
         let execution = self.execution;
         // The request occupies a stream to each node of the other regions.
-        let _permit = Box::pin(execution.acquire(Queue::ForwardedRequests, 1)).await?;
+        let _permit = Box::pin(execution.acquire(Queue::RegionQueries, 1)).await?;
         let quorum = &self.guarantees.global_quorum;
         let catching_up = Box::pin(quorum.catch_up_with_majority(execution.scope));
         let reason = "this region did not catch up with a majority of regions";

@@ -516,7 +516,7 @@ impl Counter<'_> {
         {
             return Err(wait(&format!("{local} can reach {}", peer.region())));
         }
-        let _permit = self.execution.acquire(Queue::ForwardedRequests, 1).await?;
+        let _permit = self.execution.acquire(Queue::RegionQueries, 1).await?;
         let collecting = self
             .escrow
             .global_quorum

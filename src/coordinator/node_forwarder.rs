@@ -189,7 +189,7 @@ async fn acquire_forwarding_permit(
             Queue::ForwardedWrites,
             1 + transaction.size_bytes() / limits::CALL_SLOT_BYTES,
         ),
-        _ => (Queue::ForwardedRequests, 1),
+        _ => (Queue::NodeRequests, 1),
     };
     execution.acquire(queue, count).await
 }

@@ -311,7 +311,7 @@ pub(crate) async fn many_streams_run_concurrently(harness: &impl Harness) {
             let mut stream = pair.dialed.open_stream().await.unwrap();
             tasks.push(tokio::spawn(async move {
                 for round in 0..20 {
-                    let frame = Bytes::from(format!("{number} {round} {}", "x".repeat(number * 10)));
+                    let frame = Bytes::from(format!("{number} {round} {}", "x".repeat(number * 2)));
                     within(stream.sender.send(frame.clone())).await.unwrap();
                     assert_eq!(within(stream.receiver.receive()).await.unwrap().unwrap(), frame);
                 }

@@ -92,8 +92,9 @@ pub const CATCH_UPS_MAX: usize = 16;
 /// Raft traffic.
 pub const FORWARDED_WRITE_SLOTS_MAX: usize = CALL_SLOTS_MAX / 2;
 /// Maximum number of streams that a peer may have open on one connection:
-/// [`FORWARDED_REQUESTS_MAX`], plus 512 for replication, control messages and chunk transfers.
-pub const STREAMS_PER_CONNECTION_MAX: u32 = FORWARDED_REQUESTS_MAX as u32 + 512;
+/// [`FORWARDED_REQUESTS_MAX`] each for requests and for queries, plus 512 for replication, control
+/// messages and chunk transfers.
+pub const STREAMS_PER_CONNECTION_MAX: u32 = 2 * FORWARDED_REQUESTS_MAX as u32 + 512;
 /// Maximum number of concurrent incoming handshakes. Lets all nodes of a large cluster reconnect
 /// within a few round trips after an outage. Above the limit, peers must retry. Once half of the
 /// limit is in use, new connections must pass address validation.

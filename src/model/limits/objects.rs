@@ -71,6 +71,13 @@ pub const LIFECYCLE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 /// Maximum number of objects that lifecycle rules expire concurrently. The expirations share an
 /// fsync and leave most write capacity to clients.
 pub const CONCURRENT_EXPIRATIONS_MAX: usize = 8;
+/// Replaces [`CONCURRENT_EXPIRATIONS_MAX`] in a bucket with Object Lock, where an expiration spends
+/// most of its time waiting for other regions. A page of the listing takes four rounds.
+pub const CONCURRENT_LOCKED_EXPIRATIONS_MAX: usize = 256;
+/// Maximum number of keys that bulk deletes process concurrently, at about 50 KiB of memory each.
+/// One tenant's share covers the largest request in two rounds, and leaves a few permits for the
+/// tenant's other forwarded requests.
+pub const BULK_DELETES_MAX: usize = 2000;
 /// Days after which an incomplete multipart upload is aborted if no lifecycle rule applies. Gives
 /// an interrupted client a week to resume.
 pub const UPLOAD_DAYS_DEFAULT: u32 = 7;

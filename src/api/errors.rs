@@ -100,6 +100,7 @@ pub(crate) fn rejected(rejection: &WriteRejection) -> Problem {
         | WriteRejection::CounterOverflow(_)
         | WriteRejection::TooManySiblings { .. }
         | WriteRejection::Locked(_)
+        | WriteRejection::ReleaseRequired
         | WriteRejection::Pinned(_) => Problem::new(Code::Conflict, rejection.to_string()),
     }
 }

@@ -177,6 +177,9 @@ impl Executor {
         if self.scope.placement.is_some() && needs_current_bindings(execution) {
             Box::pin(self.placements.catch_up()).await?;
         }
+        if let Some(frontier) = execution.request.frontier() {
+            Box::pin(self.forwarder.barriers.wait_for_dependencies(execution, frontier)).await?;
+        }
         Ok(())
     }
 

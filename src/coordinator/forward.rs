@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::admission::pools::Queue;
+use crate::coordinator::barriers::Barriers;
 use crate::coordinator::consistency::Target;
 use crate::coordinator::execution::{Execution, barrier};
 use crate::coordinator::gather::Gatherer;
@@ -20,11 +21,11 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::{Action, Request};
 use crate::model::results::QueryResult;
-use crate::model::session::{Consistency, SessionToken};
+use crate::model::session::SessionToken;
 use crate::telemetry::counts::NodeCounters;
 use crate::topology::identity::NodeIdentity;
 
-/// Maximum best-effort wait for a forwarded write to be replicated back to this region. The value
+/// Maximum best-effort wait for the state that made another region reject a record write. The value
 /// is well above the replication batch delay.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -37,6 +38,7 @@ pub(crate) struct Forwarder {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) node_forwarder: Arc<NodeForwarder>,
     pub(crate) gatherer: Arc<Gatherer>,
+    pub(crate) barriers: Arc<Barriers>,
 }
 
 impl Forwarder {
@@ -207,9 +209,9 @@ impl Forwarder {
     /// Waits until the outcome of a write that ran in another region is visible in this region.
     ///
     /// # Errors
-    /// A failed wait is an error after a successful object write, because this region keeps the
-    /// object's chunks only if its row arrives. In a secondary, it is also an error above `eventual`,
-    /// because local reads must return the write. For all other writes, the wait is best-effort.
+    /// A failed wait is an error after a successful write, because later local requests must observe
+    /// the write. It is also an error after a rejected conditional object write, which is an acquire
+    /// barrier. For other rejections, the wait is best-effort.
     async fn wait_for_write_back(
         &self,
         execution: &Execution<'_>,
@@ -223,9 +225,11 @@ impl Forwarder {
         else {
             return Ok(());
         };
-        let is_secondary = self.regions.peers.secondary().is_some();
-        let must_be_readable = is_secondary && execution.level != Some(Consistency::Eventual);
-        let is_required = written.outcome.is_ok() && (execution.is_object_write() || must_be_readable);
+        let is_barrier = execution.request.frontier().is_some();
+        if written.requires_release() || (is_barrier && mutation::is_on(Mutation::SkipAcquire)) {
+            return Ok(());
+        }
+        let is_required = written.outcome.is_ok() || is_barrier;
         let timeout = match is_required {
             true => execution.remaining(),
             false => WRITE_BACK_TIMEOUT.min(execution.remaining() / 2),
@@ -237,7 +241,21 @@ impl Forwarder {
                 .collect(),
             ..barrier(&execution.request.namespace, key, timeout)
         };
-        match execution.subrequests().pass_barrier(local).await {
+        let subrequests = execution.subrequests();
+        let arrived = if is_barrier {
+            Box::pin(
+                self.barriers
+                    .acquire(subrequests, execution.request, response.region, session, timeout),
+            )
+            .await
+        } else {
+            subrequests.pass_barrier(local).await.map(drop)
+        };
+        match arrived {
+            Err(error) if is_barrier && written.outcome.is_err() => Err(RegionError::unavailable(format!(
+                "{} rejected the write because of changes that have not reached this region ({error})",
+                response.region
+            ))),
             Err(error) if is_required => Err(RegionError::TimedOut {
                 reason: format!(
                     "{} applied the write, but the write has not reached this region yet \
@@ -271,7 +289,7 @@ fn matches_request(request: &Request, response: &Response) -> bool {
     let (Action::Write(transaction), Ok(success)) = (&request.action, &response.result) else {
         return true;
     };
-    let count = transaction.writes.len();
+    let count = transaction.record_writes().len();
     match &success.value {
         QueryResult::Written(written) => match &written.outcome {
             Ok(results) => results.len() == count,
@@ -295,6 +313,7 @@ mod tests {
         Applied, BatchRejection, Operation, Precondition, Transaction, WriteEffect, WriteRejection,
         WriteRequest,
     };
+    use crate::model::session::Consistency;
     use crate::model::vector::Dot;
     use crate::wire::requests::encode_response;
 

@@ -34,7 +34,7 @@ use crate::topology::identity::NodeIdentity;
 use crate::topology::peer_node::PeerNode;
 use crate::wire::codec::DecodeError;
 use crate::wire::relay::RelayOutcome;
-use crate::wire::requests::{PeerRequest, encode_response};
+use crate::wire::requests::{BarrierRequest, PeerRequest, encode_response};
 
 /// Authorizes, admits and executes requests from other nodes.
 pub(crate) struct PeerHandler {
@@ -107,6 +107,14 @@ impl PeerHandler {
         let router = &self.executor.placements;
         let executor = router.local(Some(placement))?;
         Some(router.execute_locally(&executor, *request).await)
+    }
+
+    async fn serve_barrier(&self, from: PeerNode, request: BarrierRequest) -> Result<Bytes, DecodeError> {
+        if from.region != self.identity.region {
+            return Err(DecodeError::new("a barrier request", "it is from another region"));
+        }
+        let frontiers = &self.executor.forwarder.barriers.frontiers;
+        Ok(encode_response(&frontiers.serve(request).await))
     }
 
     /// Executes a forwarded request and returns the encoded response.
@@ -198,6 +206,7 @@ impl PeerRequestHandler for PeerHandler {
             PeerRequest::Log(partition, request) => {
                 encode_response(&Box::pin(self.region_log.serve(partition, *request)).await)
             }
+            PeerRequest::Barrier(request) => Box::pin(self.serve_barrier(from, *request)).await?,
             PeerRequest::LogEnds => encode_response(&self.region_log.log_ends()),
             PeerRequest::Rollback => encode_response(&self.rollback_survey.report()),
             PeerRequest::Relay(request) => {

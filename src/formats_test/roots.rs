@@ -48,6 +48,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<model::binding::BindingState>();
     sampler.add::<model::bucket::Bucket>();
     sampler.add::<model::change::Commit>();
+    sampler.add::<model::change::CommitTrailer>();
     sampler.add::<model::consensus::bootstrap::BootstrapState>();
     sampler.add::<model::entry::Entry>();
     sampler.add::<model::erasure::ErasureId>();

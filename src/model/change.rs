@@ -7,6 +7,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
 
+use crate::model::entry::DecidedOutcome;
+use crate::model::frontier::Frontier;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{ReplicaId, Seq};
 use crate::model::notification::Notification;
@@ -194,12 +196,29 @@ impl Commit {
     }
 }
 
+/// The optional parts of a commit, which require feature level 3.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommitTrailer {
+    /// The changes in other partitions that a region must apply before the commit.
+    pub frontier: Frontier,
+    /// The outcomes of the commit's writes that have idempotency keys.
+    pub outcomes: Vec<DecidedOutcome>,
+}
+
+impl CommitTrailer {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.frontier.is_empty() && self.outcomes.is_empty()
+    }
+}
+
 /// A commit together with its encoding. The log and replication share one format, so received bytes
 /// are appended to the log unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "Bytes")]
 pub struct EncodedCommit {
     pub commit: Commit,
+    pub trailer: CommitTrailer,
     pub bytes: Bytes,
 }
 

@@ -208,6 +208,12 @@ pub struct WriteResult {
 }
 
 impl WriteResult {
+    /// Returns whether the transaction must be repeated as a release barrier.
+    #[must_use]
+    pub fn requires_release(&self) -> bool {
+        matches!(&self.outcome, Err(batch) if batch.rejection == WriteRejection::ReleaseRequired)
+    }
+
     /// Returns the region that must execute the write, if its idempotency key is pinned.
     #[must_use]
     pub fn pinned_region(&self) -> Option<RegionId> {

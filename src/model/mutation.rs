@@ -191,6 +191,10 @@ pub enum Mutation {
     UseFormatBeforeFinalize,
     /// An upgrade is finalized without the nodes that are unreachable.
     FinalizeWithoutUnreachable,
+    /// A release barrier does not depend on the earlier writes of its region.
+    ReleaseWithoutDependencies,
+    /// A forwarded conditional write returns before the client's region has applied its outcome.
+    SkipAcquire,
 }
 
 #[cfg(feature = "simulation")]

@@ -45,6 +45,9 @@ pub const UPLOAD: &str = "x-amz-upload-id";
 /// Name of the internal header that holds the version's [`Lock`].
 pub const LOCK: &str = "x-amz-object-lock";
 
+/// Name of the internal header that marks a version as [written by a release](ObjectVersion::is_release).
+const RELEASE: &str = "atoll-release";
+
 /// Content type of objects uploaded without one, as in S3.
 pub const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";
 
@@ -167,14 +170,37 @@ impl ObjectVersion {
     }
 
     /// Returns the headers without the internal entries [`ACL`], [`CANNED_ACL`], [`LOCK`] and
-    /// [`UPLOAD`], without the [storage class](Self::storage), and without the encryption headers
-    /// that a multipart upload stores for policy conditions.
+    /// [`UPLOAD`], without the release mark and the [storage class](Self::storage), and without the
+    /// encryption headers that a multipart upload stores for policy conditions.
     pub fn visible_headers(&self) -> impl Iterator<Item = &(String, String)> {
         let headers = self.headers.iter();
         let headers = headers.filter(|(name, _)| !name.starts_with(sse::HEADER));
         headers.filter(|(name, _)| {
-            ![ACL, CANNED_ACL, LOCK, UPLOAD, CLASS_HEADER, RESTORE_HEADER].contains(&name.as_str())
+            ![
+                ACL,
+                CANNED_ACL,
+                LOCK,
+                UPLOAD,
+                RELEASE,
+                CLASS_HEADER,
+                RESTORE_HEADER,
+            ]
+            .contains(&name.as_str())
         })
+    }
+
+    /// Returns whether a conditional write created this version or the version that it replaced.
+    /// Deleting or overwriting such a version is a release barrier (decision 0102).
+    #[must_use]
+    pub fn is_release(&self) -> bool {
+        self.headers.iter().any(|(name, _)| name == RELEASE)
+    }
+
+    /// Makes [`Self::is_release`] return `true`, unless the version is a delete marker.
+    pub fn mark_release(&mut self) {
+        if !self.is_delete_marker && !self.is_release() {
+            self.headers.push((RELEASE.to_owned(), String::new()));
+        }
     }
 
     fn text_bytes(&self) -> usize {
@@ -223,13 +249,14 @@ impl ObjectVersion {
             ),
         };
         let lock_bytes = usize::from(self.lock() != Lock::default()) * limits::OBJECT_LOCK_BYTES_MAX;
+        let mark_bytes = usize::from(self.is_release()) * (RELEASE.len() + 2);
         if !is_bounded {
             Some("its inline data or chunk references exceed the row limit")
         } else if size != self.stored_size() || !self.has_valid_segments() {
             Some("its declared size does not match its data")
         } else if self.part_sizes.len() > limits::UPLOAD_PARTS_MAX {
             Some("it has too many parts")
-        } else if self.text_bytes() > limits::OBJECT_TEXT_BYTES_MAX + lock_bytes {
+        } else if self.text_bytes() > limits::OBJECT_TEXT_BYTES_MAX + lock_bytes + mark_bytes {
             Some("its headers, metadata and tags are too long")
         } else if pair_bytes(&self.checksums) > limits::OBJECT_CHECKSUMS_BYTES_MAX {
             Some("its checksums are too long")

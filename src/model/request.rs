@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::access::{Principal, Resource};
 use crate::model::bucket::ObjectQuery;
+use crate::model::frontier::Frontier;
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::{Key, Namespace, NodeId, PartitionCount, RegionId, Tenant};
 use crate::model::limits;
@@ -131,6 +132,14 @@ impl Request {
         }
     }
 
+    /// Returns the [`Transaction::frontier`] of a write.
+    pub fn frontier(&self) -> Option<&Frontier> {
+        match &self.action {
+            Action::Write(transaction) => transaction.frontier(),
+            _ => None,
+        }
+    }
+
     /// Returns whether the request is read-only.
     pub fn is_read(&self) -> bool {
         matches!(self.action, Action::Get(_) | Action::Read(_))
@@ -205,7 +214,7 @@ impl Request {
             }),
         };
         let writes = match &self.action {
-            Action::Write(transaction) => transaction.writes.as_slice(),
+            Action::Write(transaction) => transaction.record_writes(),
             _ => &[],
         };
         let writes = writes.iter().map(move |write| {

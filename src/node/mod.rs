@@ -4,6 +4,8 @@
 
 mod access;
 mod assemble;
+#[cfg(test)]
+mod barriers_test;
 mod bootstrap;
 #[cfg(test)]
 mod buckets_test;

@@ -53,7 +53,8 @@ impl RecordExecutor {
             request.consistency = Some(Consistency::Strong);
         }
         let deadline = Instant::now() + request.timeout;
-        let response = self.executor.execute(&request, admission).await;
+        let barriers = &self.executor.forwarder.barriers;
+        let response = barriers.execute(&self.executor, &mut request, admission).await?;
         let output = response.result?;
         let (Action::Write(transaction), QueryResult::Written(written)) = (&request.action, &output.value)
         else {

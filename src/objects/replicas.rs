@@ -12,7 +12,7 @@ use futures_util::future::{BoxFuture, Shared, WeakShared};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::Admission;
 use crate::admission::pools::Queue;
@@ -25,6 +25,7 @@ use crate::model::limits;
 use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion};
 use crate::packs::PackReader;
 use crate::topology::group_table::GroupTable;
+use crate::topology::peer_regions::PeerRegions;
 use crate::wire::manifest;
 
 /// Time to wait for this region's nodes to report whether they have an object's chunks, before
@@ -33,6 +34,21 @@ const REGION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for querying all regions for an object's chunks. A node that has not responded by then
 /// is assumed not to have the chunks.
 const CLUSTER_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+/// Time for a third region to pull a new object's chunks from an origin that this node cannot reach.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between checks for relayed chunks and failed links.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns `true` after a delay if a missing chunk may still arrive in a third region. A row can
+/// reach this region through a third region before that region has the row's chunks.
+async fn wait_for_relay(peers: &PeerRegions, started_at: Instant) -> bool {
+    let is_partly_connected = (1..peers.len()).contains(&peers.shipping().count());
+    let may_arrive = is_partly_connected && started_at.elapsed() < RELAY_TIMEOUT;
+    if may_arrive {
+        sleep(POLL_INTERVAL).await;
+    }
+    may_arrive
+}
 
 async fn chunk_unavailable(packs: &PackReader, id: ChunkId) -> RegionError {
     packs.explain_failure(id).await.unwrap_or_else(|| {
@@ -152,6 +168,12 @@ impl ChunkReplicas {
                     let sources = self.replicator.chunk_sources(partition, includes_other_regions);
                     let _ = timeout(limit, self.remove_available(sources, &mut missing)).await;
                 }
+            }
+            let started_at = Instant::now();
+            while !missing.is_empty() && wait_for_relay(&self.replicator.peers, started_at).await {
+                let _permit = admission.acquire(Queue::ForwardedRequests).await;
+                let sources = self.replicator.chunk_sources(partition, true);
+                let _ = timeout(REGION_TIMEOUT, self.remove_available(sources, &mut missing)).await;
             }
             if let Some(id) = missing.first() {
                 return Err(chunk_unavailable(&self.local_chunks.packs, *id).await);
@@ -278,22 +300,68 @@ async fn fetch_from_peers(
     if let Some(chunk) = Box::pin(local_chunks.packs.read_striped(id)).await {
         return Ok(chunk.bytes().clone());
     }
-    for source in replicator.chunk_sources(partition, true) {
-        let chunk = match replicator.get_chunks(&source, &[id]).await {
-            Ok(chunks) => chunks.into_iter().next().flatten(),
-            Err(error) => {
-                tracing::debug!(%partition, %error, "failed to fetch a chunk from a node");
-                None
-            }
-        };
-        let Some(chunk) = chunk else { continue };
-        if groups.holds(partition)
-            && !matches!(source, ChunkSource::Packs)
-            && let Err(error) = local_chunks.store_local_chunk(chunk.clone()).await
-        {
-            tracing::debug!(%partition, %error, "failed to store a chunk fetched for a read");
-        }
-        return Ok(chunk.bytes().clone());
+    let Some((source, chunk)) = Box::pin(find_chunk(&replicator, partition, id)).await else {
+        return Err(chunk_unavailable(&local_chunks.packs, id).await);
+    };
+    if groups.holds(partition)
+        && !matches!(source, ChunkSource::Packs)
+        && let Err(error) = local_chunks.store_local_chunk(chunk.clone()).await
+    {
+        tracing::debug!(%partition, %error, "failed to store a chunk fetched for a read");
     }
-    Err(chunk_unavailable(&local_chunks.packs, id).await)
+    Ok(chunk.bytes().clone())
+}
+
+/// Downloads a chunk from the first source that has it. Nodes whose heartbeats have stopped are
+/// the last resort.
+async fn find_chunk(
+    replicator: &ChunkReplicator,
+    partition: PartitionId,
+    id: ChunkId,
+) -> Option<(ChunkSource, Chunk)> {
+    let started_at = Instant::now();
+    let suspected = loop {
+        let mut suspected = Vec::new();
+        for source in replicator.chunk_sources(partition, true) {
+            let downloaded = tokio::select! {
+                biased;
+                () = wait_for_link_failure(&replicator.peers, &source) => None,
+                chunk = download(replicator, &source, id) => Some(chunk),
+            };
+            match downloaded {
+                Some(Some(chunk)) => return Some((source, chunk)),
+                Some(None) => {}
+                None => suspected.push(source),
+            }
+        }
+        if !wait_for_relay(&replicator.peers, started_at).await {
+            break suspected;
+        }
+    };
+    for source in suspected {
+        let downloaded = download(replicator, &source, id).await;
+        if let Some(chunk) = downloaded {
+            return Some((source, chunk));
+        }
+    }
+    None
+}
+
+async fn wait_for_link_failure(peers: &PeerRegions, source: &ChunkSource) {
+    let ChunkSource::Link(connection) = source else {
+        return std::future::pending().await;
+    };
+    while peers.is_alive(connection.as_ref()) {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn download(replicator: &ChunkReplicator, source: &ChunkSource, id: ChunkId) -> Option<Chunk> {
+    match replicator.get_chunks(source, &[id]).await {
+        Ok(chunks) => chunks.into_iter().next().flatten(),
+        Err(error) => {
+            tracing::debug!(%id, %error, "failed to fetch a chunk from a node");
+            None
+        }
+    }
 }

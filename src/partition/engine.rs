@@ -303,7 +303,11 @@ impl PartitionEngine {
             && !builder.is_read_budget_spent()
         {
             match self.inbox.take_next(&builder.state().vector) {
-                None => break,
+                None => {
+                    if !self.unblock_commit() {
+                        break;
+                    }
+                }
                 Some(Dequeued::Rejected(rejection, source)) => {
                     let sources = BTreeSet::from([source]);
                     self.rewind(&sources, RewindReason::Poison, &rejection.to_string());

@@ -1,5 +1,6 @@
 //! Fetches missing commits from other regions (design rule 5). Tries their origin first, then the
-//! region known to have them, then all other regions.
+//! region known to have them, then all other regions. Skips unreachable nodes if another node has
+//! the commits.
 //!
 //! Any region can relay another region's commits on this path, so responses are validated
 //! against the requested range (decision 0034).
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::model::change::EncodedCommit;
 use crate::model::ids::{PartitionId, RegionId};
@@ -29,6 +30,9 @@ use crate::wire::batch;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Batch, Message};
 
+/// Interval between checks for whether the source of a fetch has become unreachable.
+const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
     #[error(transparent)]
@@ -43,6 +47,8 @@ enum FetchError {
     Unrequested,
     #[error("the fetch timed out after {} ms", limits::DOWNLOAD_MS_MAX)]
     TimedOut,
+    #[error("the peer is unreachable, and another node has the commits")]
+    Unreachable,
 }
 
 /// Fetches missing commits for all partitions of a node.
@@ -86,7 +92,12 @@ impl Fetcher {
                 limit,
                 self.fetch_from(&connection, region, partition, missing, &mut send),
             );
-            match attempt.await.unwrap_or(Err(FetchError::TimedOut)) {
+            let result = tokio::select! {
+                biased;
+                () = self.wait_for_better_source(connection.as_ref(), partition, missing) => Err(FetchError::Unreachable),
+                result = attempt => result.unwrap_or(Err(FetchError::TimedOut)),
+            };
+            match result {
                 Ok(commits) => {
                     tracing::debug!(
                         own = %self.region, %partition, replica = %missing.replica,
@@ -97,7 +108,9 @@ impl Fetcher {
                 Err(error) => {
                     any_timed_out |= matches!(
                         error,
-                        FetchError::TimedOut | FetchError::Link(LinkError::Stalled(_))
+                        FetchError::TimedOut
+                            | FetchError::Unreachable
+                            | FetchError::Link(LinkError::Stalled(_))
                     );
                     if matches!(error, FetchError::Unrequested) {
                         let detail = format!("the request was for {missing}");
@@ -110,6 +123,19 @@ impl Fetcher {
             }
         }
         any_timed_out
+    }
+
+    /// Waits until `source` is unreachable and a reachable node has the first missing change.
+    async fn wait_for_better_source(
+        &self,
+        source: &dyn Connection,
+        partition: PartitionId,
+        missing: &MissingRange,
+    ) {
+        let reachable_seq = || self.peers.reachable_changes(partition).get(&missing.replica);
+        while self.peers.is_alive(source) || reachable_seq() < missing.first_seq {
+            sleep(LIVENESS_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns the part of `missing` that is still not applied, if any. Some commits may have

@@ -14,11 +14,12 @@ use crate::model::ids::{PartitionId, RegionId};
 use crate::model::raft::RaftIndex;
 use crate::model::replication::inbox::MissingRange;
 use crate::model::request::Transaction;
-use crate::model::vector::VersionVector;
+use crate::model::vector::{Dot, VersionVector};
 use crate::partition::maintenance::{Maintenance, MaintenanceReply};
 use crate::ports::store::StoreError;
 use crate::raft::{Group, RaftApplyError};
 use crate::storage::partition::SnapshotReceiver;
+use crate::topology::frontier_waiter::FrontierStatus;
 use crate::wire::messages::RewindReason;
 
 /// Sink for the acknowledgments and resend requests that a partition returns to the sender of
@@ -93,6 +94,8 @@ pub enum PartitionMessage {
     CheckMissing,
     /// A fetch has finished. Contains the range that no region could supply, if any.
     FetchEnded(Option<MissingRange>),
+    /// A wait for the frontier of the commit that starts with this change has finished.
+    FrontierChecked(Dot, FrontierStatus),
     /// Fetches the missing changes in `vector`, which the region `holder` is known to have. Used
     /// when the direct link from their origin region is not delivering them.
     CatchUp { holder: RegionId, vector: VersionVector },

@@ -105,6 +105,23 @@ impl PartitionEngine {
         }
     }
 
+    /// Unblocks one commit whose frontier this node has applied. Returns `false` if there is none.
+    pub(super) fn unblock_commit(&mut self) -> bool {
+        let table = &self.services.partitions;
+        // The commit's own dependencies cover this partition.
+        let ready = self.inbox.blocked().find(|blocked| {
+            let mut changes = blocked.frontier.iter();
+            changes.all(|(partition, change)| {
+                partition == self.partition || !table.is_missing(partition, &change)
+            })
+        });
+        let Some(first) = ready.map(|blocked| blocked.first) else {
+            return false;
+        };
+        self.inbox.unblock(first);
+        true
+    }
+
     /// Drops the commits that an evicted region delivered but that have not been applied. Must run
     /// before each entry is built, because the remaining regions rely on the version vector that
     /// this partition reports after the eviction.

@@ -2,14 +2,16 @@
 //! Cheap messages are processed inline on the sender's thread (see `mailbox`), and the actor
 //! handles the rest.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::OwnedMutexGuard;
 
 use crate::model::limits;
-use crate::model::replication::inbox::MissingRange;
+use crate::model::replication::inbox::{Blocked, MissingRange};
 use crate::model::tick::Tick;
+use crate::model::vector::{Dot, VersionVector};
 use crate::partition::engine::PartitionEngine;
 use crate::partition::entry::{Command, InFlight};
 use crate::partition::fetch::Fetcher;
@@ -18,6 +20,7 @@ use crate::partition::message::PartitionMessage;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::supervision::{Activity, external};
+use crate::topology::frontier_waiter::FrontierStatus;
 
 /// Maximum number of client writes or changes in an entry for the committer thread to complete that
 /// entry inline. Completing each write or change takes about a microsecond.
@@ -33,6 +36,10 @@ pub(super) struct PartitionShell {
     fetch_backoff: Duration,
     fetch_not_before: Tick,
     changes_at_fetch_start: u64,
+    /// The first change of each range in the last fetch.
+    last_fetched: VersionVector,
+    /// The first changes of the blocked commits whose frontiers are being awaited.
+    awaited: BTreeSet<Dot>,
     is_recovering: bool,
     /// Delays a restart while this shell, or an install that it started, can still write.
     writer: Arc<OwnedMutexGuard<()>>,
@@ -82,6 +89,7 @@ impl Shell for PartitionShell {
             }
         }
         self.set_timers(mailbox);
+        self.await_frontiers(mailbox);
         let queue = self.engine.services.partitions.queue(self.engine.partition);
         queue.set_writes(self.engine.pending.len());
     }
@@ -103,6 +111,8 @@ impl PartitionShell {
             fetch_backoff: Duration::ZERO,
             fetch_not_before: Tick::default(),
             changes_at_fetch_start: 0,
+            last_fetched: VersionVector::new(),
+            awaited: BTreeSet::new(),
             is_recovering: false,
             writer: Arc::new(writer),
         }
@@ -130,10 +140,8 @@ impl PartitionShell {
                 let missing = engine.missing(tick);
                 self.fetch(mailbox, missing);
             }
-            PartitionMessage::FetchEnded(missing) => {
-                engine.publish_missing(missing);
-                self.on_fetch_ended(tick);
-            }
+            PartitionMessage::FetchEnded(missing) => self.on_fetch_ended(missing, tick),
+            PartitionMessage::FrontierChecked(first, status) => self.on_frontier_checked(first, status),
             PartitionMessage::CatchUp { holder, vector } => {
                 let caught_up = engine.catch_up(holder, &vector);
                 // Buffered commits may depend on changes from a third region, so fetch those too.
@@ -225,6 +233,48 @@ impl PartitionShell {
         true
     }
 
+    /// Starts one task for each commit that waits for changes in other partitions.
+    fn await_frontiers(&mut self, mailbox: &Arc<Mailbox<Self>>) {
+        let partition = self.engine.partition;
+        for Blocked {
+            first,
+            frontier,
+            source,
+        } in self.engine.inbox.blocked()
+        {
+            if !self.awaited.insert(first) {
+                continue;
+            }
+            let frontier = frontier.clone();
+            let sender = Arc::clone(mailbox);
+            let waiter = &self.engine.services.partitions.frontier_waiter;
+            let waiter = waiter.read().as_ref().and_then(Weak::upgrade);
+            self.activity.spawn(async move {
+                let commit = Blocked {
+                    first,
+                    frontier: &frontier,
+                    source,
+                };
+                let status = if let Some(waiter) = waiter {
+                    waiter.wait_for_frontier(partition, commit).await
+                } else {
+                    tokio::time::sleep(Duration::from_millis(limits::GAP_TIMEOUT_MS)).await;
+                    FrontierStatus::Pending
+                };
+                sender.send(PartitionMessage::FrontierChecked(first, status));
+            });
+        }
+    }
+
+    fn on_frontier_checked(&mut self, first: Dot, status: FrontierStatus) {
+        self.awaited.remove(&first);
+        match status {
+            FrontierStatus::Applied => self.engine.inbox.unblock(first),
+            FrontierStatus::Lost => self.engine.inbox.discard_origin(first.replica),
+            FrontierStatus::Pending => {}
+        }
+    }
+
     fn set_timers(&mut self, mailbox: &Arc<Mailbox<Self>>) {
         if !self.engine.inbox.is_empty() && !self.is_check_scheduled {
             self.is_check_scheduled = true;
@@ -270,7 +320,8 @@ impl PartitionShell {
     }
 
     /// Records the end of a fetch, backing off exponentially if it made no progress.
-    fn on_fetch_ended(&mut self, tick: Tick) {
+    fn on_fetch_ended(&mut self, missing: Option<MissingRange>, tick: Tick) {
+        self.engine.publish_missing(missing);
         self.is_fetching = false;
         let (timeout, longest) = (limits::GAP_TIMEOUT_MS, limits::FETCH_BACKOFF_MS_MAX);
         let longer = self.fetch_backoff.max(Duration::from_millis(timeout)) * 2;
@@ -292,9 +343,20 @@ impl PartitionShell {
         }
         missing.retain(|missing| missing.first_seq <= missing.last_seq);
         let tick = services.clock.tick();
-        if missing.is_empty() || self.is_fetching || tick < self.fetch_not_before {
+        if missing.is_empty() || self.is_fetching {
             return;
         }
+        // The last fetch may have ended before its commits could be applied.
+        if self.engine.state.vector.covers_all(&self.last_fetched) {
+            self.fetch_backoff = Duration::ZERO;
+        } else if tick < self.fetch_not_before {
+            return;
+        }
+        let first_changes = missing.iter().map(|range| Dot {
+            replica: range.replica,
+            seq: range.first_seq,
+        });
+        self.last_fetched = first_changes.collect();
         self.is_fetching = true;
         self.changes_at_fetch_start = self.engine.accepted_change_count();
         let (sender, fetcher) = (Arc::clone(mailbox), Arc::clone(&self.fetcher));

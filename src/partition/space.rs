@@ -64,7 +64,7 @@ pub(super) fn is_admitted(entry: &InFlight) -> bool {
 
 /// Returns the share of the reserve that a local transaction may use.
 pub(super) fn transaction_share(transaction: &Transaction) -> ReserveShare {
-    let shares = transaction.writes.iter().map(|write| {
+    let shares = transaction.record_writes().iter().map(|write| {
         if write.namespace.is_system() {
             system_share(&write.record())
         } else if is_deleting_operation(&write.operation) {

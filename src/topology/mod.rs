@@ -7,6 +7,7 @@
 pub(crate) mod counterparts;
 pub mod feature_levels;
 pub mod fenced_nodes;
+pub mod frontier_waiter;
 pub mod group_table;
 pub mod identity;
 pub mod link;

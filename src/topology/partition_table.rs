@@ -4,8 +4,8 @@
 //! metrics read the views. Locks are held only to copy values, never across an await.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use serde::{Deserialize, Serialize};
@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 
 use crate::model::coverage::Coverage;
 use crate::model::digest::DigestSum;
+use crate::model::frontier::Frontier;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, RegionId};
 use crate::model::lineage::Lineage;
@@ -22,7 +23,8 @@ use crate::model::replication::inbox::MissingRange;
 use crate::model::rows::TombstoneTally;
 use crate::model::search::SearchIndexes;
 use crate::model::session::SessionToken;
-use crate::model::vector::VersionVector;
+use crate::model::vector::{Dot, VersionVector};
+use crate::topology::frontier_waiter::FrontierWaiter;
 use crate::topology::group_table::GroupTable;
 use crate::topology::log_watchers::LogWatchers;
 use crate::topology::partition_queue::PartitionQueue;
@@ -142,6 +144,10 @@ pub struct PartitionTable {
     local_timestamp_advanced: Notify,
     subscribers: RwLock<Vec<Subscriber>>,
     pub watchers: Arc<LogWatchers>,
+    /// `None` until the coordinator has started.
+    pub frontier_waiter: RwLock<Option<Weak<dyn FrontierWaiter>>>,
+    /// Number of times that a local replica has started to merge another region's rows.
+    pub resyncs: AtomicU64,
 }
 
 impl PartitionTable {
@@ -154,6 +160,8 @@ impl PartitionTable {
             local_timestamp_advanced: Notify::new(),
             subscribers: RwLock::new(Vec::new()),
             watchers: Arc::default(),
+            frontier_waiter: RwLock::new(None),
+            resyncs: AtomicU64::new(0),
         }
     }
 
@@ -289,6 +297,17 @@ impl PartitionTable {
         })
     }
 
+    /// Returns whether `partition` exists and this node has not applied `change` to it.
+    pub fn is_missing(&self, partition: PartitionId, change: &Dot) -> bool {
+        let view = self.views.get(usize::from(partition.0));
+        view.is_some_and(|view| !view.lock().vector.covers(change))
+    }
+
+    /// Returns the entries of `frontier` for which [`Self::is_missing`] holds.
+    pub fn unapplied(&self, frontier: &Frontier) -> Frontier {
+        frontier.filter(|partition, change| self.is_missing(partition, change))
+    }
+
     /// Returns the tombstones in the partitions that this node holds.
     pub fn purge_backlog(&self) -> PurgeBacklog {
         let mut backlog = PurgeBacklog::default();
@@ -316,7 +335,6 @@ mod tests {
     use crate::model::coverage::CoverageReport;
     use crate::model::ids::{Incarnation, ReplicaId};
     use crate::model::tick::Tick;
-    use crate::model::vector::Dot;
 
     #[test]
     fn rebuilding_replica_resets_freshness() {

@@ -10,6 +10,7 @@ use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::region_list::{Epoch, MemberState, RegionList, Secondary};
 use crate::model::stability::AppliedReport;
+use crate::model::vector::VersionVector;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Connection;
 use crate::topology::feature_levels::FeatureLevels;
@@ -295,6 +296,42 @@ impl PeerRegions {
     /// Returns the link to a node of another region.
     pub fn link(&self, peer: &PeerNode) -> Option<&Arc<Link>> {
         self.region(&peer.region)?.link(&peer.node)
+    }
+
+    /// Returns whether heartbeats arrive from the node at the other end of `connection`. A
+    /// connection stays open for several seconds after its link has failed.
+    pub fn is_alive(&self, connection: &dyn Connection) -> bool {
+        let peer = connection.peer();
+        let link = self
+            .region(&peer.region)
+            .and_then(|region| region.link(&peer.node));
+        link.is_some_and(|link| link.is_reachable(self.clock.tick(), self.timeout_ms))
+    }
+
+    /// Iterates over the regions that are reachable and whose links are neither paused nor
+    /// quarantined.
+    pub fn shipping(&self) -> impl Iterator<Item = &Arc<PeerRegion>> {
+        let now = self.clock.tick();
+        self.iter().filter(move |peer| {
+            peer.is_reachable(now, self.timeout_ms)
+                && !peer.is_paused_at_either_end()
+                && !peer.is_quarantined(now)
+        })
+    }
+
+    /// Returns whether `region` is one of the [`Self::shipping`] regions.
+    pub fn is_shipping(&self, region: RegionId) -> bool {
+        self.shipping().any(|peer| peer.region() == region)
+    }
+
+    /// Returns the changes to `partition` that reachable nodes in other regions have applied.
+    pub fn reachable_changes(&self, partition: PartitionId) -> VersionVector {
+        let mut changes = VersionVector::new();
+        for peer in self.shipping() {
+            let watermark = peer.current_watermark(partition, self.clock.tick(), self.timeout_ms);
+            changes.merge(&watermark.unwrap_or_default());
+        }
+        changes
     }
 
     /// Returns the connections for sending requests to another region, best first.

@@ -14,11 +14,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::change::Content;
 use crate::model::chunk::ChunkScope;
+use crate::model::frontier::Frontier;
 use crate::model::ids::{Key, Namespace};
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
 use crate::model::object::{ChunkId, ObjectVersion, pair_bytes};
+use crate::model::partition_set::PartitionSet;
 use crate::model::partitioning::are_colocated;
 use crate::model::paxos::Proposal;
 use crate::model::placement::PlacementName;
@@ -76,6 +78,17 @@ pub enum PeerRequest {
     Rollback,
     /// Surveys the copies that the receiver holds. Used only within a region.
     Durability(DurabilityRequest),
+    /// Serves a release barrier. Used only within a region, at feature level 3.
+    Barrier(Box<BarrierRequest>),
+}
+
+/// A request to the leader of some partitions. The response is a `Result` with a [`Frontier`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BarrierRequest {
+    /// Returns the changes that any node of the region has acknowledged or returned to a reader.
+    Capture(PartitionSet),
+    /// Waits briefly for changes that the given region has, and returns those that are still missing.
+    Wait(Frontier, RegionId),
 }
 
 /// A query that supports a decommission, an eviction or a readmission.
@@ -142,6 +155,7 @@ impl PeerRequest {
             | Self::Durability(_)
             | Self::Log(..)
             | Self::LogEnds
+            | Self::Barrier(_)
             | Self::Relay(_)
             | Self::Rollback
             | Self::Departure(_)
@@ -219,7 +233,7 @@ fn check_vote(subject: &str, proposal: &Proposal) -> Result<(), DecodeError> {
 }
 
 fn check_transaction(namespace: &Namespace, transaction: &Transaction) -> Result<(), DecodeError> {
-    let writes = &transaction.writes;
+    let writes = transaction.record_writes();
     // All limits in this module are inclusive.
     if !(1..=limits::OPERATIONS_PER_REQUEST_MAX).contains(&writes.len()) {
         return reject(format!("it has {} writes", writes.len()));
@@ -232,7 +246,7 @@ fn check_transaction(namespace: &Namespace, transaction: &Transaction) -> Result
         let is_in_partition = namespace.is_system() || are_colocated(&writes[0].key, &write.key);
         is_in_partition && write.namespace == *namespace
     };
-    if !writes.iter().all(is_colocated) {
+    if !transaction.writes.iter().all(is_colocated) {
         return reject("its writes span multiple namespaces or partitions");
     }
     if transaction.changes_max() > limits::OPERATIONS_PER_REQUEST_MAX {
@@ -255,6 +269,7 @@ fn check_write(write: &WriteRequest) -> Result<(), DecodeError> {
         }
         Operation::DeleteRegister { context } => check_context(context.as_deref()),
         Operation::UpdateMap { set, .. } => set.iter().try_for_each(|(_, value)| check_value(value)),
+        Operation::Release(_) => reject("its release is not the last operation"),
         Operation::Sweep(_) | Operation::Erase { .. } => reject("it contains an internal operation"),
         Operation::PutObject { version, .. } | Operation::RestoreObject { version, .. } => {
             check_object(version)

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crc_fast::CrcAlgorithm;
 use serde::{Deserialize, Serialize};
 
-use crate::model::change::{Change, Commit, EncodedCommit};
+use crate::model::change::{Change, Commit, CommitTrailer, EncodedCommit};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{ReplicaId, Seq};
@@ -26,6 +26,8 @@ const USAGE_FORMAT: u8 = 1;
 const COMMIT_FORMAT: u8 = 1;
 /// A commit followed by the CRC-32C of all preceding bytes.
 const CHECKED_COMMIT_FORMAT: u8 = 2;
+/// Like [`CHECKED_COMMIT_FORMAT`], with a [`CommitTrailer`] before the checksum.
+const EXTENDED_COMMIT_FORMAT: u8 = 3;
 const PARTITION_STATE_FORMAT: u8 = 3;
 const LINEAGE_FORMAT: u8 = 1;
 const CONFLICT_LOG_FORMAT: u8 = 1;
@@ -133,15 +135,26 @@ fn commit_checksum(bytes: &[u8]) -> [u8; 4] {
 /// # Errors
 /// [`DecodeError`] if the commit is malformed or inconsistent.
 pub fn decode_commit(bytes: &[u8]) -> Result<Commit, DecodeError> {
+    decode_with_trailer(bytes).map(|(commit, _)| commit)
+}
+
+fn decode_with_trailer(bytes: &[u8]) -> Result<(Commit, CommitTrailer), DecodeError> {
     let error = |detail: &str| Err(DecodeError::new("a commit", detail));
-    let commit: Commit = match bytes.split_last_chunk() {
-        Some((checked @ [CHECKED_COMMIT_FORMAT, body @ ..], checksum)) => {
+    let (commit, trailer): (Commit, CommitTrailer) = match bytes.split_last_chunk() {
+        Some((checked @ [CHECKED_COMMIT_FORMAT | EXTENDED_COMMIT_FORMAT, body @ ..], checksum)) => {
             if *checksum != commit_checksum(checked) {
                 return error("its checksum does not match");
             }
-            codec::decode("a commit", body)?
+            if checked[0] == EXTENDED_COMMIT_FORMAT {
+                codec::decode("a commit", body)?
+            } else {
+                (codec::decode("a commit", body)?, CommitTrailer::default())
+            }
         }
-        _ => codec::decode_versioned("a commit", COMMIT_FORMAT, bytes)?,
+        _ => (
+            codec::decode_versioned("a commit", COMMIT_FORMAT, bytes)?,
+            CommitTrailer::default(),
+        ),
     };
     if commit.changes.is_empty() {
         return error("it has no changes");
@@ -170,7 +183,7 @@ pub fn decode_commit(bytes: &[u8]) -> Result<Commit, DecodeError> {
     {
         return error("it has a notification without a change");
     }
-    Ok(commit)
+    Ok((commit, trailer))
 }
 
 impl EncodedCommit {
@@ -178,13 +191,27 @@ impl EncodedCommit {
     /// unchanged, so the checksum protects a commit from its origin to every reader.
     #[must_use]
     pub fn new(commit: Commit, level: FeatureLevel) -> Self {
+        Self::with_trailer(commit, CommitTrailer::default(), level)
+    }
+
+    /// Like [`Self::new`]. The trailer must be empty unless some node has activated feature level 3.
+    #[must_use]
+    pub fn with_trailer(commit: Commit, trailer: CommitTrailer, level: FeatureLevel) -> Self {
         let mut bytes = encode_commit(&commit);
-        if level >= FeatureLevel::COMMIT_CHECKSUMS {
+        if !trailer.is_empty() {
+            bytes[0] = EXTENDED_COMMIT_FORMAT;
+            codec::encode_into(&trailer, &mut bytes);
+            bytes.extend(commit_checksum(&bytes));
+        } else if level >= FeatureLevel::COMMIT_CHECKSUMS {
             bytes[0] = CHECKED_COMMIT_FORMAT;
             bytes.extend(commit_checksum(&bytes));
         }
         let bytes = bytes.into();
-        Self { commit, bytes }
+        Self {
+            commit,
+            trailer,
+            bytes,
+        }
     }
 }
 
@@ -199,8 +226,10 @@ impl TryFrom<Bytes> for EncodedCommit {
     type Error = DecodeError;
 
     fn try_from(bytes: Bytes) -> Result<Self, DecodeError> {
+        let (commit, trailer) = decode_with_trailer(&bytes)?;
         Ok(Self {
-            commit: decode_commit(&bytes)?,
+            commit,
+            trailer,
             bytes,
         })
     }
@@ -239,7 +268,7 @@ impl CommitHeader {
 /// [`DecodeError`] if the header is malformed.
 pub fn peek_commit(bytes: &[u8]) -> Result<CommitHeader, DecodeError> {
     match bytes.split_first() {
-        Some((&(COMMIT_FORMAT | CHECKED_COMMIT_FORMAT), rest)) => {
+        Some((&(COMMIT_FORMAT | CHECKED_COMMIT_FORMAT | EXTENDED_COMMIT_FORMAT), rest)) => {
             let (header, _) = codec::decode_prefix::<CommitHeader>("a commit", rest)?;
             // Repeat the check from `decode_commit`, because `CommitHeader::last` relies on it even
             // if the stored bytes are corrupt.

@@ -14,6 +14,7 @@
 mod harness;
 
 mod authorities;
+mod barriers;
 mod batches;
 mod clocks;
 mod commands;

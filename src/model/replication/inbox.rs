@@ -8,18 +8,19 @@
 //! space.
 //!
 //! Invariant 6: a commit leaves the inbox only as a duplicate, or when it is next in sequence and
-//! its dependencies are covered.
+//! its dependencies are covered, including those in other partitions (decision 0102).
 
 use std::collections::BTreeMap;
 
 use derive_more::derive::Display;
 
 use crate::model::change::EncodedCommit;
+use crate::model::frontier::Frontier;
 use crate::model::ids::{RegionId, ReplicaId, Seq};
 use crate::model::limits;
 use crate::model::partition::{CommitRejection, Delivery, delivery};
 use crate::model::tick::Tick;
-use crate::model::vector::VersionVector;
+use crate::model::vector::{Dot, VersionVector};
 
 #[derive(Debug)]
 struct Held {
@@ -27,6 +28,18 @@ struct Held {
     size_bytes: usize,
     source: RegionId,
     since: Tick,
+    /// Whether the region may still be missing changes in the commit's frontier.
+    is_blocked: bool,
+}
+
+/// A buffered commit that waits for changes in other partitions.
+#[derive(Debug, Clone, Copy)]
+pub struct Blocked<'a> {
+    /// The commit's first change.
+    pub first: Dot,
+    pub frontier: &'a Frontier,
+    /// The region that sent the commit, and has therefore applied its frontier.
+    pub source: RegionId,
 }
 
 /// Outcome of offering a commit to the inbox.
@@ -117,7 +130,7 @@ impl Inbox {
         if self.buffered.contains_key(&position) {
             return Ok(OfferOutcome::Held);
         }
-        let size_bytes = commit.size_bytes();
+        let size_bytes = commit.size_bytes() + offered.trailer.frontier.size_bytes();
         // The limits are inclusive. A commit that is ready to apply is always accepted, because a
         // full inbox could otherwise never drain.
         let follows_gap = commit.first_seq > self.contiguous_seq(vector, commit.origin) + 1;
@@ -133,6 +146,7 @@ impl Inbox {
         self.buffered.insert(
             position,
             Held {
+                is_blocked: !offered.trailer.frontier.is_empty(),
                 offered,
                 size_bytes,
                 source,
@@ -157,11 +171,11 @@ impl Inbox {
                     let rejection = CommitRejection::overlap(vector, &held.offered.commit);
                     return Some(Dequeued::Rejected(rejection, held.source));
                 }
-                Delivery::Next => {
+                Delivery::Next if !self.buffered[&first].is_blocked => {
                     let held = self.remove(first);
                     return Some(Dequeued::Next(held.offered, held.source));
                 }
-                Delivery::Early => {
+                Delivery::Next | Delivery::Early => {
                     // An origin's first commit blocks its later commits, so try the next origin.
                     let later = self.buffered.range((origin, Seq::MAX)..);
                     origin = later.map(|(key, _)| key.0).find(|other| *other != origin)?;
@@ -171,6 +185,36 @@ impl Inbox {
             // A duplicate was dropped. Continue with the same origin if it has more commits, or
             // else with the next origin.
             origin = self.buffered.range((origin, 0)..).next()?.0.0;
+        }
+    }
+
+    /// Iterates over the commits that are first in their origin's queue and wait for a frontier.
+    pub fn blocked(&self) -> impl Iterator<Item = Blocked<'_>> {
+        let heads = std::iter::successors(self.buffered.first_key_value(), move |(position, _)| {
+            let mut later = self.buffered.range((position.0, Seq::MAX)..);
+            later.find(|(other, _)| other.0 != position.0)
+        });
+        heads
+            .filter(|(_, held)| held.is_blocked)
+            .map(|(&(replica, seq), held)| Blocked {
+                first: Dot { replica, seq },
+                frontier: &held.offered.trailer.frontier,
+                source: held.source,
+            })
+    }
+
+    /// Records that the region has applied the frontier of the commit that starts with `first`.
+    pub fn unblock(&mut self, first: Dot) {
+        if let Some(held) = self.buffered.get_mut(&(first.replica, first.seq)) {
+            held.is_blocked = false;
+        }
+    }
+
+    /// Drops the buffered commits of `origin`.
+    pub fn discard_origin(&mut self, origin: ReplicaId) {
+        self.contiguous_seqs.remove(&origin);
+        while let Some(position) = self.first_position(origin) {
+            self.remove(position);
         }
     }
 

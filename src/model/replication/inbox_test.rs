@@ -3,7 +3,7 @@
 use super::inbox::{Dequeued, Inbox, MissingRange, OfferOutcome};
 use crate::model::change::{Change, Commit, Delta, EncodedCommit};
 use crate::model::hlc::Hlc;
-use crate::model::ids::{Key, RegionId, Seq, SubKey};
+use crate::model::ids::{Key, PartitionId, RegionId, Seq, SubKey};
 use crate::model::limits;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::samples_test::{replica, vector};
@@ -42,6 +42,23 @@ fn drain(inbox: &mut Inbox, mut vector: VersionVector) -> Vec<(String, Seq)> {
         order.push((commit.origin.region.to_string(), commit.first_seq));
     }
     order
+}
+
+#[test]
+fn release_blocks_only_its_origin_until_its_frontier_is_applied() {
+    let mut release = commit("a", 1, 1, &[]);
+    release
+        .trailer
+        .frontier
+        .insert_vector(PartitionId(1), &vector(&[("c", 7)]));
+    let mut inbox = Inbox::default();
+    for commit in [release, commit("a", 2, 1, &[]), commit("b", 1, 1, &[])] {
+        inbox.offer(&vector(&[]), commit, region("a"), NOW).unwrap();
+    }
+    assert_eq!(drain(&mut inbox, vector(&[])), [("b".to_owned(), 1)]);
+    let first = inbox.blocked().next().unwrap().first;
+    inbox.unblock(first);
+    assert_eq!(drain(&mut inbox, vector(&[("b", 1)])).len(), 2);
 }
 
 #[test]

@@ -1,11 +1,13 @@
 //! Write requests, their preconditions and their results.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::bucket::BucketRevision;
 use crate::model::change::ConflictPolicy;
+use crate::model::frontier::Frontier;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::{Key, Namespace, RegionId};
@@ -142,6 +144,7 @@ impl WriteRequest {
             | Operation::Erase { .. } => Permission::DeleteRecord,
             Operation::PutObject { .. }
             | Operation::RestoreObject { .. }
+            | Operation::Release(_)
             | Operation::UpdateUpload { .. } => Permission::PutObject,
             Operation::RemoveObjectVersion { .. } | Operation::ExpireVersion { .. } => {
                 Permission::DeleteObjectVersion
@@ -206,6 +209,36 @@ impl Transaction {
             idempotency: None,
             bucket: None,
         }
+    }
+
+    /// Turns the transaction into a release barrier that depends on `frontier`, and marks the object
+    /// versions that it writes.
+    pub fn add_release(&mut self, frontier: Arc<Frontier>) {
+        for write in &mut self.writes {
+            if let Operation::PutObject { version, .. } = &mut write.operation {
+                Arc::make_mut(version).mark_release();
+            }
+        }
+        let namespace = self.writes[0].namespace.clone();
+        let key = self.writes[0].key.clone();
+        let release = Operation::Release(frontier);
+        self.writes
+            .push(WriteRequest::new(namespace, key, Precondition::None, release));
+    }
+
+    /// Returns the dependencies of a release barrier, or `None` for any other transaction.
+    #[must_use]
+    pub fn frontier(&self) -> Option<&Frontier> {
+        match &self.writes.last()?.operation {
+            Operation::Release(frontier) => Some(frontier.as_ref()),
+            _ => None,
+        }
+    }
+
+    /// Returns the writes without the [`Operation::Release`], if any. Each of them has a result.
+    #[must_use]
+    pub fn record_writes(&self) -> &[WriteRequest] {
+        &self.writes[..self.writes.len() - usize::from(self.frontier().is_some())]
     }
 
     /// Returns whether the transaction has a precondition that writes in other regions can
@@ -365,6 +398,9 @@ pub enum WriteRejection {
     Pinned(RegionId),
     #[error(transparent)]
     Locked(#[from] LockRejection),
+    /// The coordinator must repeat the transaction with an [`Operation::Release`].
+    #[error("the object was written conditionally, so replacing it needs a release barrier: try again")]
+    ReleaseRequired,
 }
 
 /// Rejection of a whole transaction because one of its writes was rejected.

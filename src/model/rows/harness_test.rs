@@ -398,7 +398,7 @@ fn deliver(replica: &mut Replica, commits: &[Commit], commit: usize, now_ms: u64
         .expect("no seq is used twice");
     let mut applied = Vec::new();
     while let Some(Dequeued::Next(next, _)) = replica.inbox.take_next(&replica.state.vector) {
-        let EncodedCommit { commit, bytes } = next;
+        let EncodedCommit { commit, bytes, .. } = next;
         let commit_id = (commit.origin, commit.first_seq);
         let position = commits
             .iter()

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::bucket::Versioning;
 use crate::model::change::{Content, DOT_BYTES};
+use crate::model::frontier::Frontier;
 use crate::model::hlc::Hlc;
 use crate::model::ids::SubKey;
 use crate::model::limits;
@@ -153,6 +154,9 @@ pub enum Operation {
         timestamp: Version,
         storage: ObjectStorage,
     },
+    /// Makes the transaction a release barrier: every region applies these changes before the
+    /// transaction's commit. Must be the last operation, and has no result. Requires feature level 3.
+    Release(Arc<Frontier>),
 }
 
 impl Operation {
@@ -216,6 +220,7 @@ impl Operation {
             | Self::SetObjectStorage { .. }
             | Self::RestoreObject { .. }
             | Self::LockObject { .. }
+            | Self::Release(_)
             | Self::ExpireVersion { .. } => RecordType::Object,
             Self::UpdateUpload { .. } => RecordType::Upload,
             Self::Drop(collection) => collection.record_type(),
@@ -256,6 +261,7 @@ impl Operation {
             Self::UpdateUpload { set, remove } => set.len() + remove.len(),
             // The version, its tags, its ACL and its storage class.
             Self::RemoveObjectVersion { .. } | Self::RestoreObject { .. } | Self::ExpireVersion { .. } => 4,
+            Self::Release(_) => 0,
             _ => 1,
         }
     }
@@ -297,6 +303,7 @@ impl Operation {
             Self::Erase { part, .. } => part.as_ref().map_or(0, |part| part.as_str().len()) + 64,
             // The delta has up to one balance per region.
             Self::Bounded(_) => limits::REGIONS_MAX * DOT_BYTES,
+            Self::Release(frontier) => frontier.size_bytes(),
             _ => 16,
         }
     }

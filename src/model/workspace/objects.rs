@@ -6,6 +6,7 @@ use std::ops::Bound;
 
 use crate::model::object::{is_version, null_version};
 use crate::model::record::{RecordId, RowId};
+use crate::model::request::{Operation, WriteRequest};
 use crate::model::rows::{ObjectSummary, Row, Summary};
 use crate::model::workspace::{RowSource, Workspace};
 
@@ -17,6 +18,25 @@ impl<S: RowSource> Workspace<'_, S> {
             Some(Summary::Object(current)) => Some(current.clone()),
             _ => None,
         })
+    }
+
+    /// Returns whether a write deletes or overwrites a version that a release wrote.
+    ///
+    /// # Errors
+    /// Fails if a row cannot be read.
+    pub fn replaces_release(&mut self, write: &WriteRequest) -> Result<bool, S::Error> {
+        let record = write.record();
+        let replaced = match &write.operation {
+            Operation::PutObject { .. } => self.current_version(&record)?.map(|current| current.id),
+            Operation::RemoveObjectVersion { id } => Some(id.clone()),
+            _ => None,
+        };
+        let Some(id) = replaced else { return Ok(false) };
+        let Some(Row::Object(row)) = self.row(&record.sub_row(id))? else {
+            return Ok(false);
+        };
+        let version = row.visible().and_then(|visible| visible.value.version());
+        Ok(version.is_some_and(|version| version.is_release()))
     }
 
     /// Updates an object's summary after one of its rows has changed.

@@ -7,6 +7,7 @@ use crate::coordinator::access_keys::AccessKeys;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::agreement::Agreement;
 use crate::coordinator::audit_head::AuditHeads;
+use crate::coordinator::barriers::Barriers;
 use crate::coordinator::bindings::Bindings;
 use crate::coordinator::buckets::Buckets;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
@@ -23,6 +24,7 @@ use crate::coordinator::escrow::{Escrow, Rebalancer};
 use crate::coordinator::executor::Executor;
 use crate::coordinator::failover::Failover;
 use crate::coordinator::forward::Forwarder;
+use crate::coordinator::frontiers::Frontiers;
 use crate::coordinator::gather::Gatherer;
 use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::handovers::Handovers;
@@ -174,8 +176,14 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let node_forwarder = component!(NodeForwarder:
         node.{identity, namespaces, tracer}, raft, replicas, global_quorum);
     let gatherer = component!(Gatherer: node.{identity}, replicas, node_forwarder);
+    let frontiers = component!(Frontiers:
+        node.{identity, database, peers, groups, partitions}, handles, router, replicas);
+    *node.partitions.frontier_waiter.write() = Some(Arc::<Frontiers>::downgrade(&frontiers));
+    let barrier_state = Arc::default();
+    let barriers = component!(Barriers:
+        node.{identity, local_replica, peers, partitions}, replicas, frontiers, barrier_state);
     let forwarder = component!(Forwarder:
-        node.{identity, counters}, regions, replicas, sessions, node_forwarder, gatherer);
+        node.{identity, counters}, regions, replicas, sessions, node_forwarder, gatherer, barriers);
     let failover = component!(Failover:
         node.{identity, peers, groups, counters},
         regions, replicas, sessions, guarantees, node_forwarder, gatherer);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::model::change::EncodedCommit;
+use crate::model::change::{CommitTrailer, EncodedCommit};
 use crate::model::digest::{Digest, RowHasher};
 use crate::model::entry::{AgedOutcome, Entry, ResyncStep};
 use crate::model::feature_level::FeatureLevel;
@@ -112,6 +112,8 @@ pub struct EntryBuilder<'a> {
     /// Chunks that may need a replica because of a change to the pack catalog.
     unpacked: Vec<ChunkId>,
     level: FeatureLevel,
+    /// The trailer of the local commit that is being prepared.
+    trailer: CommitTrailer,
 }
 
 /// A row ID, the current row and its replacement.
@@ -138,6 +140,7 @@ impl<'a> EntryBuilder<'a> {
             index_writes: WriteSet::new(),
             unpacked: Vec::new(),
             level: FeatureLevel::OLDEST,
+            trailer: CommitTrailer::default(),
         }
     }
 
@@ -188,17 +191,18 @@ impl<'a> EntryBuilder<'a> {
 
     /// Appends a local commit to the log, unless the commit is empty.
     fn log_prepared(&mut self, preparation: Preparation) -> Result<(), EntryError> {
+        let trailer = std::mem::take(&mut self.trailer);
         let Some(mut commit) = preparation.finish() else {
             return Ok(());
         };
         if !self.state.lineage.is_empty() {
             commit.deps = self.state.lineage.prune(&commit.deps);
         }
-        Ok(self.log(EncodedCommit::new(commit, self.level))?)
+        Ok(self.log(EncodedCommit::with_trailer(commit, trailer, self.level))?)
     }
 
     fn log(&mut self, encoded: EncodedCommit) -> Result<(), CommitRejection> {
-        let EncodedCommit { commit, bytes } = &encoded;
+        let EncodedCommit { commit, bytes, .. } = &encoded;
         let index = self.state.advance(commit, bytes.len() as u64)?;
         let partition = self.state.partition;
         let key = LogKey { partition, index }.encode();
@@ -294,11 +298,8 @@ impl<'a> EntryBuilder<'a> {
                 return Ok(Err(TransactionRejection::Full(holder_tally)));
             }
         }
-        // This rejection becomes an HTTP 413, and those responses are never stored under the
-        // idempotency key.
-        if let Some(position) = self.workspace.find_write_over_read_limit(&transaction.writes)? {
-            let rejection = WriteRejection::ReadLimitExceeded;
-            let (outcome, is_repeat) = (Err(BatchRejection { position, rejection }), false);
+        if let Some(rejection) = self.early_rejection(transaction)? {
+            let (outcome, is_repeat) = (Err(rejection), false);
             return Ok(Ok(WriteResult { outcome, is_repeat }));
         }
         let outcome = match self.execute(preparation, transaction)? {
@@ -327,6 +328,30 @@ impl<'a> EntryBuilder<'a> {
         Ok(Ok(WriteResult { outcome, is_repeat }))
     }
 
+    /// Returns the reason to reject a transaction without storing an outcome under its idempotency
+    /// key, if any.
+    fn early_rejection(&mut self, transaction: &Transaction) -> Result<Option<BatchRejection>, EntryError> {
+        if let Some(position) = self.workspace.find_write_over_read_limit(&transaction.writes)? {
+            let rejection = WriteRejection::ReadLimitExceeded;
+            return Ok(Some(BatchRejection { position, rejection }));
+        }
+        let is_plain_s3_write = transaction.bucket.is_some() && transaction.frontier().is_none();
+        let is_pin = transaction
+            .idempotency
+            .as_ref()
+            .is_some_and(|keyed| keyed.pin_to.is_some());
+        if !is_plain_s3_write || is_pin || self.level < FeatureLevel::V3 {
+            return Ok(None);
+        }
+        for (position, write) in transaction.writes.iter().enumerate() {
+            if self.workspace.replaces_release(write)? {
+                let rejection = WriteRejection::ReleaseRequired;
+                return Ok(Some(BatchRejection { position, rejection }));
+            }
+        }
+        Ok(None)
+    }
+
     fn execute(
         &mut self,
         preparation: &mut Preparation,
@@ -344,7 +369,7 @@ impl<'a> EntryBuilder<'a> {
             return self.execute_within_quotas(preparation, transaction);
         }
         let mut responses = Vec::new();
-        for (position, write) in transaction.writes.iter().enumerate() {
+        for (position, write) in transaction.record_writes().iter().enumerate() {
             match preparation.execute(&mut self.workspace, write)? {
                 Ok(response) => responses.push(response),
                 Err(rejection) => return Ok(Ok(Err(BatchRejection { position, rejection }))),
@@ -362,7 +387,7 @@ impl<'a> EntryBuilder<'a> {
         preparation: &mut Preparation,
         transaction: &Transaction,
     ) -> Result<Result<Outcome, QuotaExceeded>, EntryError> {
-        let writes = &transaction.writes;
+        let writes = transaction.record_writes();
         let namespace = writes.first().map(|write| &write.namespace);
         let exhausted_quotas = namespace.and_then(|namespace| self.exhausted_quotas.get(namespace));
         let mut exhausted_quotas = exhausted_quotas.cloned().unwrap_or_default();
@@ -375,6 +400,9 @@ impl<'a> EntryBuilder<'a> {
             }
         }
         let outcome = preparation.execute_all(&mut self.workspace, writes, &exhausted_quotas)?;
+        if let (Ok(Ok(_)), Some(frontier)) = (&outcome, transaction.frontier()) {
+            self.trailer.frontier.merge(frontier);
+        }
         let growth = preparation.take_growth();
         for usage in usages {
             *usage = usage.after(growth);

@@ -1,0 +1,265 @@
+//! Makes conditional object writes release and acquire barriers over all partitions (decision 0102).
+//!
+//! A release carries the frontier of the client's region, and no region applies the release before
+//! that frontier. An acquire therefore only has to wait for the partition of its key.
+
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::admission::Admission;
+use crate::admission::pools::Queue;
+use crate::coordinator::execution::{Execution, Subrequests, barrier};
+use crate::coordinator::executor::Executor;
+use crate::coordinator::frontiers::Frontiers;
+use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
+use crate::coordinator::response::Response;
+use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
+use crate::model::frontier::Frontier;
+use crate::model::ids::RegionId;
+use crate::model::mutation::{self, Mutation};
+use crate::model::partition_set::PartitionScope;
+use crate::model::request::{Action, Request, WriteRejection};
+use crate::model::results::QueryResult;
+use crate::model::session::{Consistency, SessionToken};
+use crate::topology::identity::NodeIdentity;
+use crate::topology::local_replica::LocalReplica;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
+
+/// Time for a new cluster to activate its feature level after its nodes have connected.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// State that the barriers of one node share.
+#[derive(Default)]
+pub(crate) struct BarrierState {
+    /// Time at which this node received its first conditional write.
+    first_used_at: OnceLock<Instant>,
+    started_captures: AtomicU64,
+    /// The number of the last successful capture, and its result. Locked during a capture.
+    last_capture: Mutex<(u64, Arc<Frontier>)>,
+    /// Exceeds [`PartitionTable::resyncs`] once this node has caught up with the other regions.
+    recoveries: AtomicU64,
+}
+
+/// Adds barriers to the requests of object clients.
+pub(crate) struct Barriers {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) frontiers: Arc<Frontiers>,
+    pub(crate) barrier_state: Arc<BarrierState>,
+}
+
+impl Barriers {
+    /// Executes an object request. A write becomes a release if it is conditional, or if it
+    /// replaces a version that a release wrote.
+    pub(crate) async fn execute(
+        &self,
+        executor: &Executor,
+        request: &mut Request,
+        admission: &Admission,
+    ) -> Result<Response, RegionError> {
+        let deadline = Instant::now() + request.timeout;
+        if is_conditional(request) && Box::pin(self.is_enabled(request.timeout)).await {
+            return Box::pin(self.release(executor, request, admission, deadline)).await;
+        }
+        let response = executor.execute(request, admission).await;
+        let Ok(output) = &response.result else {
+            return Ok(response);
+        };
+        let is_read_at_home =
+            request.consistency == Some(Consistency::Strong) && response.region != self.identity.region;
+        match &output.value {
+            QueryResult::Written(written) if written.requires_release() => {
+                return Box::pin(self.release(executor, request, admission, deadline)).await;
+            }
+            // Conditions on dates and sizes are evaluated with such a read.
+            QueryResult::Object(Some(found)) if is_read_at_home && found.version.is_release() => {
+                let subrequests = executor.subrequests(admission);
+                let timeout = deadline.saturating_duration_since(Instant::now());
+                Box::pin(self.acquire(subrequests, request, response.region, &output.session, timeout))
+                    .await?;
+            }
+            _ => {}
+        }
+        Ok(response)
+    }
+
+    /// Returns whether the feature level supports barriers. A node's first conditional writes wait
+    /// briefly if the level is about to become active.
+    async fn is_enabled(&self, timeout: Duration) -> bool {
+        let levels = &self.peers.levels;
+        let first_used_at = *self.barrier_state.first_used_at.get_or_init(Instant::now);
+        while levels.active() < FeatureLevel::V3 {
+            let is_activating = levels.is_new_cluster() || levels.state().is_finalizing();
+            if !is_activating || first_used_at.elapsed() >= ACTIVATION_TIMEOUT.min(timeout / 2) {
+                return false;
+            }
+            sleep(SHIPMENT_TIMEOUT).await;
+        }
+        true
+    }
+
+    async fn release(
+        &self,
+        executor: &Executor,
+        request: &mut Request,
+        admission: &Admission,
+        deadline: Instant,
+    ) -> Result<Response, RegionError> {
+        let is_acquire = is_conditional(request);
+        if is_acquire && timeout_at(deadline, self.recover()).await.is_err() {
+            return Err(RegionError::unavailable(
+                "this region is catching up after a restart or resync, so nothing was changed: try \
+                 again, or use another region",
+            ));
+        }
+        let captured = timeout_at(deadline, self.capture()).await;
+        let frontier = captured.map_err(|_| {
+            RegionError::unavailable(
+                "a partition of this region did not confirm its earlier writes, so nothing was \
+                 changed: try again",
+            )
+        })??;
+        if let Action::Write(transaction) = &mut request.action {
+            transaction.add_release(frontier);
+        }
+        request.timeout = deadline.saturating_duration_since(Instant::now());
+        let response = Box::pin(executor.execute(request, admission)).await;
+        // A resync may have delivered the outcome.
+        if is_acquire && response.result.is_ok() && timeout_at(deadline, self.recover()).await.is_err() {
+            let reason = "this region is catching up after a resync: the write may have been applied; \
+                          read the data to check";
+            return Err(RegionError::Unavailable {
+                reason: reason.to_owned(),
+                outcome_unknown: true,
+            });
+        }
+        Ok(response)
+    }
+
+    /// Returns this region's frontier. Concurrent calls share a capture that started after them.
+    async fn capture(&self) -> Result<Arc<Frontier>, RegionError> {
+        if self.peers.is_empty() || mutation::is_on(Mutation::ReleaseWithoutDependencies) {
+            return Ok(Arc::default());
+        }
+        let state = &self.barrier_state;
+        let outdated = state.started_captures.load(Ordering::SeqCst);
+        let mut last = state.last_capture.lock().await;
+        if last.0 <= outdated {
+            let number = state.started_captures.fetch_add(1, Ordering::SeqCst) + 1;
+            let frontier = Box::pin(self.frontiers.capture()).await?;
+            *last = (number, Arc::new(frontier));
+        }
+        Ok(Arc::clone(&last.1))
+    }
+
+    /// Catches up with the reachable regions, once after startup and once after each resync.
+    ///
+    /// A resync merges rows regardless of frontiers. A restored disk can be missing changes that
+    /// frontiers omit, because this region had acknowledged them.
+    async fn recover(&self) {
+        let recoveries = &self.barrier_state.recoveries;
+        let resyncs = self.partitions.resyncs.load(Ordering::Acquire);
+        if recoveries.load(Ordering::Acquire) > resyncs {
+            return;
+        }
+        let holders: Vec<RegionId> = self.peers.shipping().map(|peer| peer.region()).collect();
+        let mut has_caught_up = false;
+        for holder in holders {
+            has_caught_up |= Box::pin(self.catch_up_with(holder, PartitionScope::All)).await;
+        }
+        if has_caught_up {
+            recoveries.fetch_max(resyncs + 1, Ordering::AcqRel);
+        }
+    }
+
+    /// Waits for the changes that `holder` has reported. Returns `false` if its link fails first.
+    async fn catch_up_with(&self, holder: RegionId, scope: PartitionScope) -> bool {
+        let Some(peer) = self.peers.region(&holder) else {
+            return false;
+        };
+        let mut reported = Frontier::default();
+        for partition in scope.partitions(self.identity.partitions) {
+            let mut vector = peer
+                .watermark(partition)
+                .without(&self.local_replica.replica_for(partition));
+            vector.intersect(&self.peers.reachable_changes(partition));
+            reported.insert_vector(partition, &vector);
+        }
+        let link_failure = async {
+            while self.peers.is_shipping(holder) {
+                sleep(SHIPMENT_TIMEOUT).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.frontiers.wait(&reported, holder) => true,
+            () = link_failure => false,
+        }
+    }
+
+    /// Waits for the frontier of a release that another region has forwarded to this node.
+    pub(super) async fn wait_for_dependencies(
+        &self,
+        execution: &Execution<'_>,
+        frontier: &Frontier,
+    ) -> Result<(), RegionError> {
+        let origin = &execution.request.origin;
+        let sender = origin
+            .region
+            .filter(|region| *region != self.identity.region && origin.node.is_none());
+        let Some(sender) = sender else { return Ok(()) };
+        // The wait occupies a stream to each leader.
+        let _permit = execution.acquire(Queue::ForwardedRequests, 1).await?;
+        let applied = timeout_at(execution.deadline, self.frontiers.wait(frontier, sender)).await;
+        let local = self.identity.region;
+        applied.map_err(|_| {
+            execution.timeout_error(&format!("the earlier writes of {sender} did not reach {local}"))
+        })
+    }
+
+    /// Waits until this region has applied the state on which `holder` executed a request for one
+    /// key. `session` is the token in the response. Needs no link to any region but `holder`.
+    pub(crate) async fn acquire(
+        &self,
+        subrequests: Subrequests<'_>,
+        request: &Request,
+        holder: RegionId,
+        session: &SessionToken,
+        timeout: Duration,
+    ) -> Result<(), RegionError> {
+        let key = request.partition_key().map(|(_, key)| key);
+        let mut local = barrier(&request.namespace, key, timeout);
+        local.session.merge(session);
+        local.session.remove(self.identity.region);
+        let scope = request.scope(self.identity.partitions);
+        tokio::select! {
+            biased;
+            passed = subrequests.pass_barrier(local) => passed.map(drop),
+            never = Box::pin(self.follow(holder, scope)) => match never {},
+        }
+    }
+
+    /// Keeps the local replicas in `scope` up to date with `holder`, without batching delays.
+    async fn follow(&self, holder: RegionId, scope: PartitionScope) -> Infallible {
+        loop {
+            sleep(SHIPMENT_TIMEOUT).await;
+            self.catch_up_with(holder, scope).await;
+            // On failure, the changes still arrive through normal replication.
+            let _ = self.replicas.catch_up_with_region(scope).await;
+        }
+    }
+}
+
+fn is_conditional(request: &Request) -> bool {
+    matches!(&request.action, Action::Write(transaction) if transaction.is_conditional())
+}

@@ -1,0 +1,275 @@
+//! Captures and awaits this region's progress in all partitions, whichever nodes lead them
+//! (decision 0102).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::coordinator::execution::POLL_INTERVAL;
+use crate::coordinator::global_quorum::query_region_vectors;
+use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
+use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
+use crate::model::frontier::Frontier;
+use crate::model::ids::{NodeId, PartitionId, RegionId};
+use crate::model::limits;
+use crate::model::partition_set::{PartitionScope, PartitionSet};
+use crate::model::replication::inbox::Blocked;
+use crate::model::vector::{Dot, VersionVector};
+use crate::partition::{PartitionHandle, PartitionMessage};
+use crate::ports::store::Family;
+use crate::region::{CallKind, Router};
+use crate::storage::Database;
+use crate::topology::frontier_waiter::{FrontierStatus, FrontierWaiter};
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
+use crate::wire::keys::meta;
+use crate::wire::requests::{BarrierRequest, PeerRequest, decode_response};
+use crate::wire::values;
+
+/// Time after which a leader returns the changes that are still missing, so that the caller can
+/// follow a leader change.
+const WAIT_ROUND: Duration = Duration::from_millis(500);
+/// Timeout for a request to a leader.
+const CALL_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+/// Time for log shipping to deliver a change over a working link before the change is fetched.
+const FETCH_DELAY: Duration = Duration::from_millis(limits::GAP_TIMEOUT_MS);
+/// Interval between checks for whether the dependencies of a blocked commit still exist. Exceeds
+/// the time to detect a failed link.
+const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Sends and serves [`PeerRequest::Barrier`].
+pub(crate) struct Frontiers {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) database: Database,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    /// Indexed by partition ID.
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    /// `None` in a single-node region.
+    pub(crate) router: Option<Arc<Router>>,
+    pub(crate) replicas: Arc<Replicas>,
+}
+
+impl Frontiers {
+    /// Returns the changes that this region acknowledged or returned to a reader before the call,
+    /// except for those that all regions have applied. The caller must apply a timeout.
+    ///
+    /// # Errors
+    /// Fails if a partition has no reachable quorum.
+    pub(super) async fn capture(&self) -> Result<Frontier, RegionError> {
+        let mut frontier = Frontier::default();
+        let mut pending: PartitionSet = self
+            .partitions
+            .ids()
+            .filter(|id| self.groups.is_resynced(*id))
+            .collect();
+        loop {
+            let mut calls = Vec::new();
+            for (leader, led) in self.leaders(pending).await? {
+                calls.push(async move { (led, self.call(leader, BarrierRequest::Capture(led)).await) });
+            }
+            for (led, response) in join_all(calls).await {
+                let Ok(applied) = response else { continue };
+                frontier.merge(&applied);
+                pending = pending.difference(&led);
+            }
+            if pending.is_empty() {
+                return Ok(frontier);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until `local_quorum` reads in this region reflect `frontier`, which the region `holder`
+    /// has applied. The caller must apply a timeout.
+    pub(super) async fn wait(&self, frontier: &Frontier, holder: RegionId) {
+        let mut missing = self.partitions.unapplied(frontier);
+        while !missing.is_empty() {
+            let leaders = self.leaders(missing.partitions()).await;
+            let mut calls = Vec::new();
+            for (leader, led) in leaders.unwrap_or_default() {
+                let request =
+                    BarrierRequest::Wait(missing.filter(|partition, _| led.contains(partition)), holder);
+                calls.push(async move { (led, self.call(leader, request).await) });
+            }
+            for (led, response) in join_all(calls).await {
+                let Ok(remaining) = response else { continue };
+                missing = missing.filter(|partition, _| !led.contains(partition));
+                missing.merge(&remaining);
+            }
+            missing = self.partitions.unapplied(&missing);
+            if !missing.is_empty() {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Groups partitions by their leader.
+    async fn leaders(&self, partitions: PartitionSet) -> Result<BTreeMap<NodeId, PartitionSet>, RegionError> {
+        let mut leaders: BTreeMap<NodeId, PartitionSet> = BTreeMap::new();
+        for partition in partitions.iter() {
+            let leader = match &self.router {
+                Some(router) => router.leader_of(partition).await?,
+                None => self.identity.node,
+            };
+            leaders.entry(leader).or_default().insert(partition);
+        }
+        Ok(leaders)
+    }
+
+    /// Sends a request to a leader. Uses the local replicas if the leader may not support requests
+    /// of this type yet.
+    async fn call(&self, leader: NodeId, request: BarrierRequest) -> Result<Frontier, RegionError> {
+        let is_remote = leader != self.identity.node && self.peers.levels.active() >= FeatureLevel::V3;
+        let Some(router) = self.router.as_ref().filter(|_| is_remote) else {
+            return self.serve(request).await;
+        };
+        let request = PeerRequest::Barrier(Box::new(request)).encode();
+        let response = router
+            .call(leader, CallKind::AnyReplica, request, CALL_TIMEOUT)
+            .await;
+        let response = response.map_err(|error| RegionError::unavailable(error.to_string()))?;
+        decode_response::<Result<Frontier, RegionError>>(&response)?
+    }
+
+    pub(super) async fn serve(&self, request: BarrierRequest) -> Result<Frontier, RegionError> {
+        match request {
+            BarrierRequest::Capture(partitions) => {
+                let capturing = self.capture_locally(PartitionScope::Subset(partitions));
+                let captured = timeout(CALL_TIMEOUT, capturing).await;
+                captured.map_err(|_| RegionError::NotLeader { leader: None })?
+            }
+            BarrierRequest::Wait(frontier, holder) => Ok(self.wait_locally(&frontier, holder).await),
+        }
+    }
+
+    async fn capture_locally(&self, scope: PartitionScope) -> Result<Frontier, RegionError> {
+        let generation = self.replicas.replica_generation(scope);
+        self.replicas.catch_up_with_region(scope).await?;
+        let mut frontier = Frontier::default();
+        for partition in scope.partitions(self.identity.partitions) {
+            let watermarks: Vec<VersionVector> =
+                self.peers.iter().map(|peer| peer.watermark(partition)).collect();
+            for change in self.readable_changes(partition)?.iter() {
+                if !watermarks.iter().all(|watermark| watermark.covers(&change)) {
+                    frontier.insert(partition, change);
+                }
+            }
+        }
+        if generation.is_none() || generation != self.replicas.replica_generation(scope) {
+            return Err(RegionError::NotLeader { leader: None });
+        }
+        Ok(frontier)
+    }
+
+    /// Returns a version vector that implies every change that a local read may have returned.
+    fn readable_changes(&self, partition: PartitionId) -> Result<VersionVector, RegionError> {
+        let (mut vector, is_writing) = self.partitions.read(partition, |view| {
+            (view.lineage.prune(&view.vector), view.is_writing)
+        });
+        // An entry is readable in the store slightly before it appears in the partition table.
+        if is_writing
+            && let Some(stored) = self
+                .database
+                .store
+                .get(Family::Meta, &meta::partition_state(partition))?
+        {
+            vector.merge(&values::decode_partition_state(&stored)?.vector);
+        }
+        Ok(vector)
+    }
+
+    /// Waits up to [`WAIT_ROUND`] for the local replicas, and returns the missing changes.
+    async fn wait_locally(&self, frontier: &Frontier, holder: RegionId) -> Frontier {
+        let started_at = Instant::now();
+        let mut fetch_at = started_at;
+        let mut missing = self.partitions.unapplied(frontier);
+        while started_at.elapsed() < WAIT_ROUND {
+            let first = missing.iter().next();
+            let Some((partition, change)) = first else { break };
+            if Instant::now() >= fetch_at {
+                self.fetch(&missing, holder, started_at.elapsed());
+                fetch_at = Instant::now() + SHIPMENT_TIMEOUT;
+            }
+            let applying = self
+                .partitions
+                .wait_until(partition, |view| view.vector.covers(&change));
+            let _ = timeout(SHIPMENT_TIMEOUT, applying).await;
+            missing = self.partitions.unapplied(&missing);
+        }
+        missing
+    }
+
+    /// Starts fetching the changes that are overdue or whose origin cannot ship them.
+    fn fetch(&self, missing: &Frontier, holder: RegionId, waited: Duration) {
+        let mut wanted: BTreeMap<PartitionId, VersionVector> = BTreeMap::new();
+        for (partition, change) in missing.iter() {
+            let origin = change.replica.region;
+            let is_due = waited >= FETCH_DELAY || !self.peers.is_shipping(origin);
+            // Heartbeats start the recovery of this region's own changes.
+            if !is_due || origin == self.identity.region {
+                continue;
+            }
+            let reachable = self.peers.reachable_changes(partition).get(&change.replica);
+            if reachable >= change.seq || self.peers.is_shipping(holder) {
+                // Read ahead, so that a backlog does not cost one round trip per barrier.
+                wanted
+                    .entry(partition)
+                    .or_default()
+                    .advance(change.replica, change.seq.max(reachable));
+            }
+        }
+        for (partition, vector) in wanted {
+            self.handles[usize::from(partition.0)].send(PartitionMessage::CatchUp { holder, vector });
+        }
+    }
+
+    /// Returns the part of a commit's frontier that its sender or a reachable region still has, or
+    /// `None` if the commit itself is lost. The caller must apply a timeout.
+    async fn surviving(&self, partition: PartitionId, commit: Blocked<'_>) -> Option<Frontier> {
+        let sender = self.peers.region(&commit.source)?;
+        let ids = Vec::from_iter(self.partitions.ids());
+        let applied = query_region_vectors(sender, ids.clone(), ids).await;
+        let exists = |partition: PartitionId, change: &Dot| {
+            !self.partitions.is_missing(partition, change)
+                || applied
+                    .get(&partition)
+                    .is_some_and(|vector| vector.covers(change))
+                || self.peers.reachable_changes(partition).covers(change)
+        };
+        exists(partition, &commit.first).then(|| commit.frontier.filter(exists))
+    }
+}
+
+#[async_trait]
+impl FrontierWaiter for Frontiers {
+    async fn wait_for_frontier(&self, partition: PartitionId, commit: Blocked<'_>) -> FrontierStatus {
+        // A rollback or a lost quorum can destroy a dependency. The partition must not wait forever.
+        let without_lost_changes = Box::pin(async {
+            sleep(LOSS_CHECK_INTERVAL).await;
+            let Some(surviving) = self.surviving(partition, commit).await else {
+                return FrontierStatus::Lost;
+            };
+            if surviving == *commit.frontier {
+                return FrontierStatus::Pending;
+            }
+            self.wait(&surviving, commit.source).await;
+            tracing::warn!(%partition, commit = %commit.first, sender = %commit.source,
+                "applying a conditional write without some earlier writes, which its sender has lost");
+            FrontierStatus::Applied
+        });
+        tokio::select! {
+            biased;
+            () = self.wait(commit.frontier, commit.source) => FrontierStatus::Applied,
+            status = timeout(2 * LOSS_CHECK_INTERVAL, without_lost_changes) => status.unwrap_or(FrontierStatus::Pending),
+        }
+    }
+}

@@ -27,6 +27,7 @@ jobs:
           - { part: fuzz, cache: test }
           - { part: ignored, cache: test }
           - { part: three-nodes, cache: test }
+          - { part: jepsen, cache: test }
           - { part: instructions, cache: test }
           - { part: compose, cache: test }
           - { part: package, cache: test }
@@ -60,6 +61,12 @@ jobs:
           path: |
             /tmp/atoll-soak.csv
             /tmp/atoll-integration-*/soak/*.log
+      - name: Upload the histories and logs
+        if: failure() && matrix.part == 'jepsen'
+        uses: actions/upload-artifact@v4
+        with:
+          name: linearizability
+          path: /tmp/atoll-linearizability
       - name: Upload the failing inputs
         if: failure() && matrix.part == 'fuzz'
         uses: actions/upload-artifact@v4

@@ -39,6 +39,7 @@ mod https;
 mod isolation;
 mod keys;
 mod levels;
+mod linearizability;
 mod logins;
 mod lost_disks;
 mod lost_quorum;

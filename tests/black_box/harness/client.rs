@@ -22,6 +22,15 @@ pub(crate) struct HttpResponse {
 }
 
 impl HttpResponse {
+    async fn receive(request: reqwest::RequestBuilder) -> Result<Self, reqwest::Error> {
+        let response = request.send().await?;
+        Ok(Self {
+            status: response.status().as_u16(),
+            headers: response.headers().clone(),
+            body: response.bytes().await?.to_vec(),
+        })
+    }
+
     /// Asserts the status code and returns the response.
     #[track_caller]
     pub(crate) fn expect(self, status: u16) -> Self {
@@ -96,12 +105,27 @@ impl Node {
         if let Some(key) = self.key.lock().unwrap().as_ref().filter(|_| !has_authorization) {
             request = request.bearer_auth(key);
         }
-        let response = request.send().await?;
-        Ok(HttpResponse {
-            status: response.status().as_u16(),
-            headers: response.headers().clone(),
-            body: response.bytes().await?.to_vec(),
-        })
+        HttpResponse::receive(request).await
+    }
+
+    /// Like [`Self::try_call`], but sends an anonymous request to the S3 port.
+    pub(crate) async fn try_s3(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Vec<u8>,
+    ) -> Result<HttpResponse, reqwest::Error> {
+        let method = Method::from_bytes(method.as_bytes()).unwrap();
+        let url = format!("{}{path}", self.next_node().s3_url());
+        let mut request = self
+            .client
+            .request(method, url)
+            .header("content-length", body.len());
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        HttpResponse::receive(request.body(body)).await
     }
 
     /// Sends a request and panics on transport errors.

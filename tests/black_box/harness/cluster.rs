@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::command::atoll;
+use super::faults::Faults;
 use super::node::Node;
 use super::ports::free_port;
 use super::{check, wait_until};
@@ -57,6 +58,8 @@ pub(crate) struct ClusterBuilder<'a> {
     tables: &'a str,
     /// If `None`, the cluster gets a unique name.
     name: Option<&'a str>,
+    has_s3: bool,
+    has_faults: bool,
 }
 
 impl<'a> ClusterBuilder<'a> {
@@ -103,6 +106,19 @@ impl<'a> ClusterBuilder<'a> {
         }
     }
 
+    /// Gives every node an S3 port.
+    pub(crate) fn with_s3(self) -> Self {
+        Self { has_s3: true, ..self }
+    }
+
+    /// Enables the injection of network, disk and clock faults. See [`Faults`].
+    pub(crate) fn with_faults(self) -> Self {
+        Self {
+            has_faults: true,
+            ..self
+        }
+    }
+
     /// Writes configuration files and certificates without starting any process.
     pub(crate) async fn prepare(self) -> Cluster {
         // A cluster that exceeds the process limit takes all permits.
@@ -115,7 +131,12 @@ impl<'a> ClusterBuilder<'a> {
         let name = format!("bb-{}-{number}", std::process::id());
         let name = self.name.map_or(name, str::to_owned);
         let regions = REGIONS.into_iter().take(self.regions);
-        let node = |id, number| Node::new(&name, dir.path(), id, number, free_port());
+        let node = |id, number| {
+            let mut node = Node::new(&name, dir.path(), id, number, free_port());
+            node.s3_port = self.has_s3.then(free_port);
+            node.faults = self.has_faults.then(|| Faults::new(dir.path(), &node.node()));
+            node
+        };
         let nodes: Vec<_> = match self.nodes {
             Some(nodes) => regions
                 .flat_map(|id| (1..=nodes).map(move |number| (id, number)))
@@ -183,6 +204,9 @@ impl<'a> ClusterBuilder<'a> {
                     text,
                     "\n[[region.node]]\nid = \"{id}\"\nhttp = \"127.0.0.1:{port}\"\nquic = \"127.0.0.1:{port}\"\n"
                 );
+                if let Some(port) = node.s3_port {
+                    let _ = writeln!(text, "s3 = \"127.0.0.1:{port}\"");
+                }
             }
         }
         text.push('\n');
@@ -207,6 +231,8 @@ impl Cluster {
             partitions: 16,
             tables: "",
             name: None,
+            has_s3: false,
+            has_faults: false,
         }
     }
 

@@ -6,6 +6,7 @@
 mod client;
 mod cluster;
 mod command;
+mod faults;
 pub(crate) mod forensics;
 mod load;
 mod node;
@@ -21,6 +22,7 @@ pub(crate) use cluster::Cluster;
 pub(crate) use command::{
     CommandOutput, Process, atoll, atoll_command, atoll_with_closed_stdout, atoll_with_input, command_output,
 };
+pub(crate) use faults::FaultCounter;
 pub(crate) use load::{Acknowledged, Load};
 /// In most tests, one node handle represents a whole region.
 pub(crate) use node::Node as Region;

@@ -12,6 +12,7 @@ use std::time::Instant;
 use rustix::process::Signal;
 
 use super::command::{Process, atoll_command};
+use super::faults::Faults;
 use super::poll::{DEADLINE, POLL_INTERVAL, wait_until};
 
 /// Number of trailing log bytes to print when a test fails.
@@ -25,6 +26,8 @@ pub(crate) struct Node {
     number: usize,
     /// Port for both HTTP (TCP) and QUIC (UDP).
     pub(crate) port: u16,
+    pub(super) s3_port: Option<u16>,
+    pub(super) faults: Option<Faults>,
     pub(crate) client: reqwest::Client,
     cluster: String,
     dir: PathBuf,
@@ -60,6 +63,8 @@ impl Node {
             id,
             number,
             port,
+            s3_port: None,
+            faults: None,
             client,
             cluster: cluster.to_owned(),
             dir: dir.to_owned(),
@@ -106,6 +111,19 @@ impl Node {
     /// Returns the node's HTTP base URL.
     pub(crate) fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
+    }
+
+    /// Returns the node's S3 base URL.
+    pub(crate) fn s3_url(&self) -> String {
+        let port = self.s3_port.expect("the cluster was built with `with_s3`");
+        format!("http://127.0.0.1:{port}")
+    }
+
+    /// Returns the controls for injecting faults into this node.
+    pub(crate) fn faults(&self) -> &Faults {
+        self.faults
+            .as_ref()
+            .expect("the cluster was built with `with_faults`")
     }
 
     /// Returns the configuration path. Each node has a separate file so that tests can edit one
@@ -159,6 +177,9 @@ impl Node {
             .arg(self.data())
             .arg("--certs")
             .arg(self.certificates());
+        if let Some(faults) = &self.faults {
+            faults.preload_into(&mut command);
+        }
         command
     }
 

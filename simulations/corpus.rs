@@ -141,7 +141,7 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
         Mutation::DeletePackWithoutSurvey | Mutation::SweepShardsInFlight => mix = packs::mix(seed),
         Mutation::CheckOnlyRows => mix = procedures::mix(2 * seed - 1),
         Mutation::SweepUnknownShards => mix = procedures::mix(2 * seed),
-        Mutation::SpendForeignRights => mix = tickets::mix(seed),
+        Mutation::SpendForeignRights | Mutation::CreateCounterAnywhere => mix = tickets::mix(seed),
         // Every fourth seed has a rollback.
         Mutation::InheritLostRights => mix = tickets::mix(4 * seed),
         Mutation::SkipRepairVerification => mix = with_stray_rows(seed),

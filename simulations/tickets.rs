@@ -3,6 +3,8 @@
 //!
 //! The checker counts the sales that clients observed. They must never exceed the stock, and must
 //! equal it after healing. After a rollback, rights must stay frozen until an operator reclaims them.
+//!
+//! Unless the seed has a rollback, all regions race to create the counter, and exactly one must win.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,11 +25,12 @@ use crate::run::{call, check_converged};
 use crate::world::{CallResult, Gateway, World};
 
 /// Situations that a campaign of [`SEEDS_THAT_REACH_ALL`] seeds must reach.
-pub const REQUIRED: [&str; 3] = [SOLD_OUT, UNAVAILABLE, RECLAIMED];
+pub const REQUIRED: [&str; 4] = [SOLD_OUT, UNAVAILABLE, RECLAIMED, RECREATED];
 pub const SEEDS_THAT_REACH_ALL: u64 = 12;
 pub const SOLD_OUT: &str = "all tickets sold";
 pub const RECLAIMED: &str = "frozen rights reclaimed after a rollback";
 const UNAVAILABLE: &str = "remaining rights unavailable";
+const RECREATED: &str = "regions raced to recreate a deleted counter";
 
 const TICKETS: i64 = 1000;
 const PATH: &str = "/v1/data/tickets/bounded_counters/concert";
@@ -40,6 +43,8 @@ const SECOND: Duration = Duration::from_secs(1);
 pub enum Sale {
     /// Crashes, partitions and disk faults, none of which lose acknowledged writes.
     Faults,
+    /// Like `Faults`, after an earlier counter was created in one region and deleted in another.
+    Recreation,
     /// The first region sells during a partition, and its disks are then rolled back.
     Rollback,
 }
@@ -59,6 +64,8 @@ pub fn mix(seed: u64) -> Mix {
     };
     mix.sale = Some(if seed.is_multiple_of(4) {
         Sale::Rollback
+    } else if seed.is_multiple_of(2) {
+        Sale::Recreation
     } else {
         Sale::Faults
     });
@@ -67,6 +74,8 @@ pub fn mix(seed: u64) -> Mix {
 
 #[derive(Debug, Default)]
 struct Sales {
+    /// Number of successful creations of the counter that is on sale.
+    created: usize,
     sold: i64,
     /// Number of buyers for which a single ticket was sold out.
     finished: usize,
@@ -91,6 +100,22 @@ fn body_of(result: &CallResult) -> Value {
     match result {
         CallResult::Responded(response) => serde_json::from_slice(response.body()).unwrap_or_default(),
         CallResult::NotDelivered | CallResult::Lost => Value::Null,
+    }
+}
+
+/// Tries to create the counter until the outcome is known.
+async fn create(gateway: Gateway, region: RegionId, dice: Dice, sales: Arc<Mutex<Sales>>) {
+    loop {
+        let request = request("PUT", "", Some(format!("create-{region}")), &json!({"value": TICKETS}));
+        let result = gateway.call(region, request, SECOND / 200, 6 * SECOND).await;
+        if matches!(&result, CallResult::Responded(response) if response.status().is_success()) {
+            sales.lock().created += 1;
+            return;
+        }
+        if body_of(&result)["code"] == "conflict" {
+            return;
+        }
+        tokio::time::sleep(dice.around(SECOND / 2)).await;
     }
 }
 
@@ -176,14 +201,36 @@ fn check_replicas(world: &mut World) {
 }
 
 impl Sale {
+    /// Starts one creation in each region. Half of the races start with one region isolated.
+    fn start_race(self, seed: u64, world: &mut World, chaos: &mut Chaos, sales: &Arc<Mutex<Sales>>) {
+        let regions = world.regions();
+        let dice = Dice::new(seed, "race");
+        if self == Self::Recreation {
+            insist(world, regions[1], ("PUT", ""), &json!({"value": 9}));
+            insist(world, regions[2], ("POST", ""), &json!({"add": -1}));
+            insist(world, regions[2], ("DELETE", ""), &Value::Null);
+            world.recorder().reached(RECREATED);
+        }
+        run_for(world, 3 * SECOND);
+        if dice.percent(50) {
+            chaos.separate(world, &[*dice.pick(&regions)], world.now() + 5 * SECOND);
+        }
+        for region in regions {
+            let dice = Dice::new(seed, &format!("creator {region}"));
+            world.spawn_client(create(world.gateway(), region, dice, Arc::clone(sales)));
+        }
+    }
+
     /// Runs the sale and reports violations to the recorder. Returns the number of tickets sold.
     pub fn run(self, mix: &Mix, world: &mut World, chaos: &mut Chaos) -> usize {
         let (regions, sales) = (world.regions(), Arc::<Mutex<Sales>>::default());
         let (shipped, lost) = (3, 40);
-        insist(world, regions[0], ("PUT", ""), &json!({"value": TICKETS}));
         if self == Self::Rollback {
+            insist(world, regions[0], ("PUT", ""), &json!({"value": TICKETS}));
             roll_back(world, chaos, regions[0], (shipped, lost));
             sales.lock().sold = shipped + lost;
+        } else {
+            self.start_race(mix.seed, world, chaos, &sales);
         }
         for (id, index) in BUYERS.into_iter().enumerate() {
             let dice = Dice::new(mix.seed, &format!("buyer {id}"));
@@ -222,7 +269,8 @@ impl Sale {
         if sales.unavailable.is_some() {
             recorder.reached(UNAVAILABLE);
         }
-        if sales.sold == TICKETS && sales.finished == BUYERS.len() && state["value"] == 0 {
+        let has_one_creator = self == Self::Rollback || sales.created == 1;
+        if has_one_creator && sales.sold == TICKETS && sales.finished == BUYERS.len() && state["value"] == 0 {
             recorder.reached(SOLD_OUT);
         } else {
             let detail = format!("expected {TICKETS} sales, but found {sales:?} and the counter {state}");

@@ -40,6 +40,8 @@ pub(super) enum RoutingDecision<'a> {
     Local(Guard<'a>),
     /// Forward to another node or region.
     Forward(Target),
+    /// Give the namespace a home region, then route the request again.
+    AssignHome,
 }
 
 /// The destination of a forwarded request.
@@ -94,7 +96,7 @@ impl Guarantees {
 
     /// Routes a request. If it runs on this node, waits until its consistency requirements are met.
     async fn route<'a>(&'a self, execution: &'a Execution<'a>) -> Result<RoutingDecision<'a>, RegionError> {
-        let (request, scope, namespaces) = (execution.request, execution.scope, &self.namespaces);
+        let (request, scope) = (execution.request, execution.scope);
         let to_region = |route| Ok(RoutingDecision::Forward(Target::Region(route)));
         let to_authority = |route| Ok(RoutingDecision::Forward(Target::Authority(route)));
         loop {
@@ -110,19 +112,15 @@ impl Guarantees {
             if let Some(route) = self.home_claims.configuration_route(request) {
                 return to_region(route);
             }
-            // Strong requests go to the home region, as do writes to namespaces in home-write mode.
-            // Data that belongs to one region is read where it is written.
-            let follows_writes = (request.is_write() && !request.is_pin()) || request.region.is_some();
-            let is_for_home = execution.level == Some(Consistency::Strong)
-                || (follows_writes && namespaces.read(&request.namespace, |config| config.writes_at_home));
             let mut home = None;
             if request.moves_rights() {
                 if let Some(route) = self.regions.reclaim_route(request)? {
                     return to_authority(route);
                 }
-            } else if is_for_home {
+            } else if self.home_claims.is_for_home(execution) {
                 match Box::pin(self.home_claims.enter_home(execution)).await? {
                     Home::Local(at_home) => home = Some(at_home),
+                    Home::Unassigned => return Ok(RoutingDecision::AssignHome),
                     Home::Remote(region) => {
                         return to_authority(RegionRoute::new(region, "the home region of the namespace"));
                     }

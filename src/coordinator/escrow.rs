@@ -81,7 +81,8 @@ pub(crate) struct Transfers {
     /// The counters to rebalance, each with the value of `in_other_regions`.
     queued: Mutex<BTreeSet<(RecordId, bool)>>,
     wake: Notify,
-    /// Lets concurrent decrements of one counter share a fetch.
+    /// Lets concurrent decrements of one counter share a fetch, and concurrent creations share the
+    /// election of a home region.
     locks: Mutex<BTreeMap<RecordId, Weak<tokio::sync::Mutex<()>>>>,
 }
 
@@ -93,7 +94,7 @@ impl Transfers {
         }
     }
 
-    fn lock_for(&self, record: &RecordId) -> Arc<tokio::sync::Mutex<()>> {
+    pub(super) fn lock_for(&self, record: &RecordId) -> Arc<tokio::sync::Mutex<()>> {
         let mut locks = self.locks.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = locks.get(record).and_then(Weak::upgrade).unwrap_or_default();

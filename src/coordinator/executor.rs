@@ -36,6 +36,7 @@ use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
+use crate::wire::namespace::{Setting, record_of};
 
 /// Routes and executes requests, and retries them when a leader, replica or home region moves.
 pub struct Executor {
@@ -205,7 +206,7 @@ impl Executor {
         loop {
             let stored = self.namespaces.stored_name(&execution.request.namespace);
             let decision = self.guarantees.enter(execution).await;
-            if matches!(decision, Ok(RoutingDecision::Local(_))) {
+            if matches!(decision, Ok(RoutingDecision::Local(_) | RoutingDecision::AssignHome)) {
                 self.prepare_locally(execution).await?;
             }
             // Checked after the waits, during which a resync may have delivered the binding.
@@ -255,6 +256,7 @@ impl Executor {
                     None
                 }
                 RoutingDecision::Forward(target) => Some(target),
+                RoutingDecision::AssignHome => Box::pin(self.assign_home(execution)).await?,
             };
             if let Some(target) = target
                 && let Some(response) = self.forwarder.forward(execution, target).await?
@@ -264,6 +266,28 @@ impl Executor {
             // Nothing was executed. Wait for the new home region or replica placement to reach this
             // node, then retry.
             sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Gives a namespace the home region that its first bounded counter needs. Returns the target
+    /// for the request if another region was elected to assign the home region.
+    async fn assign_home(&self, execution: &Execution<'_>) -> Result<Option<Target>, RegionError> {
+        let request = execution.request;
+        let lock = self.escrow.transfers.lock_for(&record_of(&request.namespace, Setting::Home));
+        let assigning = async {
+            // Concurrent proposals would preempt each other.
+            let _guard = lock.lock().await;
+            self.settings.assign_home(execution).await
+        };
+        let cause = "creating a bounded counter needs a home region, but the namespace was not assigned one";
+        match timeout_at(execution.deadline, assigning).await {
+            Ok(Ok(None)) => Ok(None),
+            Ok(Ok(Some(arbiter))) if request.origin.is_client() => Ok(Some(Target::Authority(arbiter.into()))),
+            Ok(Ok(Some(_))) => Err(RegionError::NotHome(format!("{cause}: try again"))),
+            // Even if the outcome of the assignment is unknown, the client's write has not started.
+            Ok(Err(RegionError::Unavailable { reason, .. })) => Err(RegionError::unavailable(format!("{cause}: {reason}"))),
+            Ok(Err(RegionError::TimedOut { .. })) | Err(_) => Err(execution.timeout_error(cause)),
+            Ok(Err(error)) => Err(error),
         }
     }
 

@@ -10,6 +10,10 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::{Execution, POLL_INTERVAL};
 use crate::coordinator::regions::RegionRoute;
 use crate::coordinator::replicas::Replicas;
+use crate::model::access::Principal;
+use crate::model::feature_level::FeatureLevel;
+use crate::model::mutation::{self, Mutation};
+use crate::model::session::Consistency;
 use crate::model::decider::Decider;
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
@@ -28,6 +32,8 @@ const CONFIG_REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 pub(super) enum Home {
     Local(HomeClaim),
     Remote(RegionId),
+    /// The namespace has no home region, and the request may assign one.
+    Unassigned,
 }
 
 /// Permission to act as a namespace's home region.
@@ -56,6 +62,26 @@ pub(crate) struct HomeClaims {
 }
 
 impl HomeClaims {
+    /// Returns whether the home region must execute a request. Data that belongs to one region is
+    /// read where it is written.
+    pub(super) fn is_for_home(&self, execution: &Execution<'_>) -> bool {
+        let request = execution.request;
+        let follows_writes = (request.is_write() && !request.is_pin()) || request.region.is_some();
+        execution.level == Some(Consistency::Strong)
+            || (follows_writes && self.namespaces.read(&request.namespace, |config| config.writes_at_home))
+            || self.is_counter_creation(request)
+    }
+
+    /// Returns whether a request needs the home region to create a bounded counter only once
+    /// (decision 0104). A full restore excludes clients, and does not need the home region.
+    fn is_counter_creation(&self, request: &Request) -> bool {
+        request.creates_bounded_counter()
+            && request.principal != Principal::Store
+            // A node of version 1.0 would keep forwarding the request to the same place.
+            && (request.origin.is_client() || self.peers.levels.active() >= FeatureLevel::V3)
+            && !mutation::is_on(Mutation::CreateCounterAnywhere)
+    }
+
     /// Acquires permission to act as the namespace's home region, or returns the region that is the
     /// home.
     pub(super) async fn enter_home(&self, execution: &Execution<'_>) -> Result<Home, RegionError> {
@@ -68,6 +94,9 @@ impl HomeClaims {
                 Err(error) => error,
             };
             match &error {
+                NotHome::None if execution.level != Some(Consistency::Strong) && self.is_counter_creation(request) => {
+                    return Ok(Home::Unassigned);
+                }
                 // Either the home moved while the request was in flight, or this region has not yet
                 // learned that it is the home. The forwarding region routes the request again.
                 NotHome::Elsewhere(_) | NotHome::None if request.origin.region.is_some() => {

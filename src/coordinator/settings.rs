@@ -254,6 +254,34 @@ impl Settings {
         Ok(Some(Configured::Stored(self.namespaces.get(namespace))))
     }
 
+    /// Makes this region, or its primary, the home region of the request's namespace unless the
+    /// namespace has one. Returns the elected region if only that region may assign the home.
+    pub(super) async fn assign_home(&self, execution: &Execution<'_>) -> Result<Option<Decider>, RegionError> {
+        let namespace = &execution.request.namespace;
+        let subrequests = execution.subrequests();
+        let tags = self.settings_store.configuration_tags(namespace).await?;
+        let current = self.namespaces.get(namespace);
+        if current.home_region.is_some() {
+            return Ok(None);
+        }
+        let mut proposed = current.clone();
+        proposed.home_region = Some(self.regions.peers.primary_of(self.identity.region));
+        proposed.takeover = self.handovers.takeover_after(namespace, &current, &proposed, false)?;
+        self.validate_configuration(namespace, &current, &proposed, subrequests).await?;
+        let until = fraction_of(execution.deadline, 0.8);
+        let arbiter = self.elections.elect_arbiter(namespace, execution.executor, until).await?;
+        if arbiter != self.identity.region {
+            return Ok(Some(Decider::Arbiter(arbiter)));
+        }
+        let setting = StoredSetting::Home(namespaces::stored_home(&proposed));
+        let write = setting_write(namespace, &setting, &tags, None);
+        match store_settings(vec![write], None, subrequests).await {
+            // A conflict means that a concurrent request has assigned a home.
+            Ok(()) | Err(RegionError::Conflict(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Drops a namespace or tenant. Unless the drop is forced, it must run in the namespace's home
     /// region, so that later `strong` requests observe it.
     async fn drop_namespace(

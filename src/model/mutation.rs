@@ -171,6 +171,8 @@ pub enum Mutation {
     SpendForeignRights,
     /// A region takes over the rights of an incarnation whose decrements may have been lost.
     InheritLostRights,
+    /// A region creates a bounded counter without the namespace's home region.
+    CreateCounterAnywhere,
     /// A spoke routes only through its first hub, even if that hub has failed.
     IgnoreFallbackHubs,
     /// A secondary forwards a write without pinning its idempotency key to the primary.

@@ -121,6 +121,15 @@ impl Request {
         matches!(&self.action, Action::Write(transaction) if transaction.moves_rights())
     }
 
+    /// Returns whether one of the request's writes creates a bounded counter.
+    pub fn creates_bounded_counter(&self) -> bool {
+        let Action::Write(transaction) = &self.action else {
+            return false;
+        };
+        let mut operations = transaction.bounded_operations();
+        operations.any(|(_, operation)| matches!(operation, BoundedOperation::Create { .. }))
+    }
+
     /// Returns the region whose frozen rights the request reclaims, if any.
     pub fn reclaimed_region(&self) -> Option<RegionId> {
         let Action::Write(transaction) = &self.action else {

@@ -297,3 +297,22 @@ async fn region_that_stops_accepting_writes_gives_up_its_rights() {
         cluster.stop().await;
     }
 }
+
+#[tokio::test]
+async fn exactly_one_concurrent_creation_succeeds() {
+    let cluster = Box::pin(regions(3).start()).await;
+    cluster.assert_writes_replicate("connected").await;
+    let target = format!("PUT {PATH}");
+    // The namespace has no home region in the first round.
+    for round in 0..2 {
+        let mut creations = Vec::new();
+        for node in cluster.nodes() {
+            creations.push(node.request(&target, &[], r#"{"value": 9}"#));
+        }
+        let responses = futures_util::future::join_all(creations).await;
+        let count = |status: u16| responses.iter().filter(|response| response.status == status).count();
+        assert_eq!((count(204), count(409)), (1, 3), "round {round}");
+        cluster[round].request_ok(&format!("DELETE {PATH}"), "").await;
+    }
+    cluster.stop().await;
+}

@@ -44,7 +44,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Put,
         KEY,
-        "Creates a bounded counter. Fails with 409 if it exists.",
+        "Creates a bounded counter. Fails with 409 if it exists.\n\nThe home region of the namespace \
+         executes the request. A namespace without a home region is assigned one.",
         Handler::Write(BoundedCounter, "create", create),
     )
     .request_body("the body", REQUEST_BODY_BYTES_MAX, json::<NewBoundedCounter>())

@@ -106,7 +106,12 @@ fn body_of(result: &CallResult) -> Value {
 /// Tries to create the counter until the outcome is known.
 async fn create(gateway: Gateway, region: RegionId, dice: Dice, sales: Arc<Mutex<Sales>>) {
     loop {
-        let request = request("PUT", "", Some(format!("create-{region}")), &json!({"value": TICKETS}));
+        let request = request(
+            "PUT",
+            "",
+            Some(format!("create-{region}")),
+            &json!({"value": TICKETS}),
+        );
         let result = gateway.call(region, request, SECOND / 200, 6 * SECOND).await;
         if matches!(&result, CallResult::Responded(response) if response.status().is_success()) {
             sales.lock().created += 1;

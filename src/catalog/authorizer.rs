@@ -63,15 +63,14 @@ impl Authorizer {
                 steps: Cell::new(allowed),
             };
             let result = check(&requester);
-            budget
-                .0
-                .store(used + allowed - requester.steps.get(), Ordering::Relaxed);
-            result
+            (result, allowed - requester.steps.get())
         };
-        let total = || budget.0.load(Ordering::Relaxed);
+        // The keys of a bulk delete use one budget from several threads.
+        let charge = |steps: u32| budget.0.fetch_add(steps, Ordering::Relaxed);
         if used < limits::POLICY_FREE_STEPS {
-            let result = run(limits::POLICY_FREE_STEPS);
-            if total() < limits::POLICY_FREE_STEPS {
+            let (result, steps) = run(limits::POLICY_FREE_STEPS);
+            charge(steps);
+            if used + steps < limits::POLICY_FREE_STEPS {
                 return Ok(result);
             }
         }
@@ -84,9 +83,10 @@ impl Authorizer {
                     .to_owned(),
             ));
         }
-        let result = run(limits::POLICY_STEPS_MAX);
+        let (result, steps) = run(limits::POLICY_STEPS_MAX);
+        charge(steps);
         if let Some(share) = share {
-            share.charge_policy_steps(total() - used, self.clock.tick());
+            share.charge_policy_steps(steps, self.clock.tick());
         }
         Ok(result)
     }

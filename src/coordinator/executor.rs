@@ -206,7 +206,10 @@ impl Executor {
         loop {
             let stored = self.namespaces.stored_name(&execution.request.namespace);
             let decision = self.guarantees.enter(execution).await;
-            if matches!(decision, Ok(RoutingDecision::Local(_) | RoutingDecision::AssignHome)) {
+            if matches!(
+                decision,
+                Ok(RoutingDecision::Local(_) | RoutingDecision::AssignHome)
+            ) {
                 self.prepare_locally(execution).await?;
             }
             // Checked after the waits, during which a resync may have delivered the binding.
@@ -273,7 +276,10 @@ impl Executor {
     /// for the request if another region was elected to assign the home region.
     async fn assign_home(&self, execution: &Execution<'_>) -> Result<Option<Target>, RegionError> {
         let request = execution.request;
-        let lock = self.escrow.transfers.lock_for(&record_of(&request.namespace, Setting::Home));
+        let lock = self
+            .escrow
+            .transfers
+            .lock_for(&record_of(&request.namespace, Setting::Home));
         let assigning = async {
             // Concurrent proposals would preempt each other.
             let _guard = lock.lock().await;
@@ -282,10 +288,14 @@ impl Executor {
         let cause = "creating a bounded counter needs a home region, but the namespace was not assigned one";
         match timeout_at(execution.deadline, assigning).await {
             Ok(Ok(None)) => Ok(None),
-            Ok(Ok(Some(arbiter))) if request.origin.is_client() => Ok(Some(Target::Authority(arbiter.into()))),
+            Ok(Ok(Some(arbiter))) if request.origin.is_client() => {
+                Ok(Some(Target::Authority(arbiter.into())))
+            }
             Ok(Ok(Some(_))) => Err(RegionError::NotHome(format!("{cause}: try again"))),
             // Even if the outcome of the assignment is unknown, the client's write has not started.
-            Ok(Err(RegionError::Unavailable { reason, .. })) => Err(RegionError::unavailable(format!("{cause}: {reason}"))),
+            Ok(Err(RegionError::Unavailable { reason, .. })) => {
+                Err(RegionError::unavailable(format!("{cause}: {reason}")))
+            }
             Ok(Err(RegionError::TimedOut { .. })) | Err(_) => Err(execution.timeout_error(cause)),
             Ok(Err(error)) => Err(error),
         }

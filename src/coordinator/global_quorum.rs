@@ -124,9 +124,11 @@ impl GlobalQuorum {
                 }
             }
         }
-        for (partition, holders) in holders {
-            self.catch_up(partition, &holders).await;
+        let mut waits = Vec::new();
+        for (partition, holders) in &holders {
+            waits.push(self.catch_up(*partition, holders));
         }
+        join_all(waits).await;
     }
 
     /// Waits until this node has applied every change to `partition` that any region applied before
@@ -141,6 +143,7 @@ impl GlobalQuorum {
             )
         });
         let reports = join_all(queries).await;
+        let mut waits = Vec::new();
         for id in ids {
             let mut holders: BTreeMap<RegionId, VersionVector> = BTreeMap::new();
             for (region, vectors) in &reports {
@@ -149,8 +152,9 @@ impl GlobalQuorum {
                     dots.filter(|dot| *id == partition || dot.replica.region == self.identity.region);
                 holders.insert(*region, wanted.collect());
             }
-            self.catch_up(*id, &holders).await;
+            waits.push(async move { self.catch_up(*id, &holders).await });
         }
+        join_all(waits).await;
     }
 
     /// Collects version vectors from enough peers to form a majority together with this region.

@@ -11,15 +11,15 @@ use crate::coordinator::execution::{Execution, POLL_INTERVAL};
 use crate::coordinator::regions::RegionRoute;
 use crate::coordinator::replicas::Replicas;
 use crate::model::access::Principal;
-use crate::model::feature_level::FeatureLevel;
-use crate::model::mutation::{self, Mutation};
-use crate::model::session::Consistency;
 use crate::model::decider::Decider;
 use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{Namespace, RegionId};
+use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
 use crate::model::record::Version;
 use crate::model::request::{Action, Request};
+use crate::model::session::Consistency;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::peer_regions::PeerRegions;
@@ -68,7 +68,10 @@ impl HomeClaims {
         let request = execution.request;
         let follows_writes = (request.is_write() && !request.is_pin()) || request.region.is_some();
         execution.level == Some(Consistency::Strong)
-            || (follows_writes && self.namespaces.read(&request.namespace, |config| config.writes_at_home))
+            || (follows_writes
+                && self
+                    .namespaces
+                    .read(&request.namespace, |config| config.writes_at_home))
             || self.is_counter_creation(request)
     }
 
@@ -94,7 +97,9 @@ impl HomeClaims {
                 Err(error) => error,
             };
             match &error {
-                NotHome::None if execution.level != Some(Consistency::Strong) && self.is_counter_creation(request) => {
+                NotHome::None
+                    if execution.level != Some(Consistency::Strong) && self.is_counter_creation(request) =>
+                {
                     return Ok(Home::Unassigned);
                 }
                 // Either the home moved while the request was in flight, or this region has not yet

@@ -256,7 +256,10 @@ impl Settings {
 
     /// Makes this region, or its primary, the home region of the request's namespace unless the
     /// namespace has one. Returns the elected region if only that region may assign the home.
-    pub(super) async fn assign_home(&self, execution: &Execution<'_>) -> Result<Option<Decider>, RegionError> {
+    pub(super) async fn assign_home(
+        &self,
+        execution: &Execution<'_>,
+    ) -> Result<Option<Decider>, RegionError> {
         let namespace = &execution.request.namespace;
         let subrequests = execution.subrequests();
         let tags = self.settings_store.configuration_tags(namespace).await?;
@@ -266,10 +269,16 @@ impl Settings {
         }
         let mut proposed = current.clone();
         proposed.home_region = Some(self.regions.peers.primary_of(self.identity.region));
-        proposed.takeover = self.handovers.takeover_after(namespace, &current, &proposed, false)?;
-        self.validate_configuration(namespace, &current, &proposed, subrequests).await?;
+        proposed.takeover = self
+            .handovers
+            .takeover_after(namespace, &current, &proposed, false)?;
+        self.validate_configuration(namespace, &current, &proposed, subrequests)
+            .await?;
         let until = fraction_of(execution.deadline, 0.8);
-        let arbiter = self.elections.elect_arbiter(namespace, execution.executor, until).await?;
+        let arbiter = self
+            .elections
+            .elect_arbiter(namespace, execution.executor, until)
+            .await?;
         if arbiter != self.identity.region {
             return Ok(Some(Decider::Arbiter(arbiter)));
         }

@@ -310,7 +310,12 @@ async fn exactly_one_concurrent_creation_succeeds() {
             creations.push(node.request(&target, &[], r#"{"value": 9}"#));
         }
         let responses = futures_util::future::join_all(creations).await;
-        let count = |status: u16| responses.iter().filter(|response| response.status == status).count();
+        let count = |status: u16| {
+            responses
+                .iter()
+                .filter(|response| response.status == status)
+                .count()
+        };
         assert_eq!((count(204), count(409)), (1, 3), "round {round}");
         cluster[round].request_ok(&format!("DELETE {PATH}"), "").await;
     }

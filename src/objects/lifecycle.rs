@@ -67,6 +67,15 @@ impl Walk {
         }
     }
 
+    /// Returns the number of entries of the current page to expire concurrently.
+    fn concurrency(&self, expiry: ExpiryContext<'_>) -> usize {
+        if self.is_at_objects && expiry.settings.is_some_and(Bucket::has_object_lock) {
+            limits::CONCURRENT_LOCKED_EXPIRATIONS_MAX
+        } else {
+            limits::CONCURRENT_EXPIRATIONS_MAX
+        }
+    }
+
     /// Builds the query for the next page. Only objects whose keys start with `prefix` can expire.
     fn listing(&self, versioning: Versioning, prefix: Option<&str>) -> ObjectListing {
         let kind = match (self.is_at_objects, versioning) {
@@ -296,7 +305,7 @@ impl Lifecycle {
                 ListedObject::CommonPrefix => {}
             }
         }
-        let mut expiring = stream::iter(expiring).buffer_unordered(limits::CONCURRENT_EXPIRATIONS_MAX);
+        let mut expiring = stream::iter(expiring).buffer_unordered(walk.concurrency(expiry));
         while let Some(expired) = expiring.next().await {
             match expired {
                 Ok(None) => {}

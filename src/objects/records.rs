@@ -28,6 +28,9 @@ use crate::topology::peer_regions::PeerRegions;
 
 /// Interval between checks for whether another region has received an object's chunks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of pages of chunk IDs that are checked concurrently in one region. They take 2 MiB and
+/// cover 32 GiB of object data.
+const PAGES_IN_FLIGHT: usize = 32;
 
 /// Executes requests for object records, and extends their consistency level to the object data.
 #[derive(Clone)]
@@ -113,24 +116,33 @@ impl RecordExecutor {
 
     /// Waits until the partition's leader in a peer region has all of `chunks`.
     async fn wait_for_region(&self, peer: &Arc<PeerRegion>, partition: PartitionId, chunks: &[ChunkId]) {
+        let mut waits = FuturesUnordered::new();
         for ids in chunks.chunks(limits::CHUNK_PAGE_MAX) {
-            loop {
-                let mut links = peer.links().iter();
-                let leader = links.find(|link| link.leads().contains(partition));
-                if let Some(connection) = leader.and_then(|link| link.outbound()) {
-                    let presence = self
-                        .replicator
-                        .probe_chunks(&ChunkSource::Link(connection), ids)
-                        .await;
-                    // A response of the wrong length is invalid.
-                    if presence.is_ok_and(|presence| {
-                        presence.len() == ids.len() && presence.iter().all(|presence| *presence)
-                    }) {
-                        break;
-                    }
-                }
-                sleep(POLL_INTERVAL).await;
+            waits.push(self.wait_for_page(peer, partition, ids));
+            if waits.len() == PAGES_IN_FLIGHT {
+                waits.next().await;
             }
+        }
+        while waits.next().await.is_some() {}
+    }
+
+    async fn wait_for_page(&self, peer: &PeerRegion, partition: PartitionId, ids: &[ChunkId]) {
+        loop {
+            let mut links = peer.links().iter();
+            let leader = links.find(|link| link.leads().contains(partition));
+            if let Some(connection) = leader.and_then(|link| link.outbound()) {
+                let presence = self
+                    .replicator
+                    .probe_chunks(&ChunkSource::Link(connection), ids)
+                    .await;
+                // A response of the wrong length is invalid.
+                if presence.is_ok_and(|presence| {
+                    presence.len() == ids.len() && presence.iter().all(|presence| *presence)
+                }) {
+                    break;
+                }
+            }
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

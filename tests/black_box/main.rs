@@ -16,6 +16,8 @@ mod harness;
 mod authorities;
 mod barriers;
 mod batches;
+mod bounded_counters;
+mod bulk;
 mod clocks;
 mod commands;
 mod compatibility;

@@ -27,7 +27,7 @@ async fn prepare(tables: &str) -> Cluster {
 }
 
 /// Starts two regions and creates a bucket that is visible in both.
-async fn start() -> Cluster {
+pub(crate) async fn start() -> Cluster {
     let cluster = prepare("").await;
     join_all(cluster.nodes().iter().map(|node| node.start())).await;
     create_bucket(&cluster).await;

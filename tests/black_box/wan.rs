@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::harness::{Acknowledged, Cluster, Load, Region, Wan, atoll, check, wait_until};
 
 /// Returns a `[[link]]` table with `fields` for every pair of regions.
-fn all_links(fields: &str) -> String {
+pub(crate) fn all_links(fields: &str) -> String {
     [
         ("us-east", "eu-west"),
         ("us-east", "ap-south"),

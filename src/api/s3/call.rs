@@ -81,6 +81,8 @@ pub(super) struct Call {
     pub(super) document: OnceLock<Bytes>,
     /// The tags of a CreateBucket request as a `Tagging` document. s3s does not parse them.
     pub(super) bucket_tags: OnceLock<String>,
+    /// Extends the timeouts of a bulk request, whose steps compete with each other.
+    pub(super) bulk_deadline: OnceLock<Instant>,
     pub(super) trail: Mutex<Trail>,
     /// Limits the policy evaluation work for the request. Shared by all of its access checks,
     /// including the check for each key of a bulk delete.
@@ -152,6 +154,7 @@ impl Call {
             authorized: OnceLock::new(),
             document: OnceLock::new(),
             bucket_tags: OnceLock::new(),
+            bulk_deadline: OnceLock::new(),
             trail: Mutex::default(),
             policy_budget: PolicyBudget::default(),
             recheck_budget: PolicyBudget::default(),
@@ -176,6 +179,13 @@ impl Call {
     /// Returns the node's current wall-clock time.
     pub(super) fn now(&self) -> WallTime {
         self.api.clock.now()
+    }
+
+    /// Returns the timeout for a read or write that starts now.
+    pub(super) fn step_timeout(&self) -> Duration {
+        let remaining = |deadline: &Instant| deadline.saturating_duration_since(Instant::now());
+        let extended = self.bulk_deadline.get().map_or(Duration::ZERO, remaining);
+        extended.max(self.api.settings.write_timeout)
     }
 
     /// Returns the absolute URL of the request, without its query.
@@ -347,7 +357,7 @@ impl Call {
         let authorized = self.authorized();
         let request = Request {
             consistency: request.consistency.filter(|level| *level == Consistency::Strong),
-            timeout: self.api.settings.write_timeout,
+            timeout: self.step_timeout(),
             trace: self.trace,
             principal: authorized.caller.principal,
             context: Some(Box::new(context.clone())),
@@ -448,7 +458,7 @@ impl Call {
         writes: Vec<(Precondition, Operation)>,
     ) -> Result<(Vec<Applied>, Versioning), S3Error> {
         self.authorize_conditions(bucket, key, &writes).await?;
-        let deadline = Instant::now() + self.api.settings.write_timeout;
+        let deadline = Instant::now() + self.step_timeout();
         let namespaces = &self.api.namespaces;
         let (result, versioning) = loop {
             let settings = namespaces.read(&bucket.name, |config| config.bucket.clone());

@@ -20,7 +20,7 @@ use crate::api::s3::conditions::Conditions;
 use crate::api::s3::encryption::{Protection, Purpose, customer_key_required};
 use crate::api::s3::errors::{error, invalid_request, malformed_xml};
 use crate::api::s3::multipart::{
-    UploadHead, all_parts, map_missing_upload, row, rows, upload_bucket, write_parts,
+    UploadHead, all_parts, map_missing_upload, remove_rows, row, rows, upload_bucket, write_parts,
 };
 use crate::api::s3::objects::{Written, write_version};
 use crate::api::s3::{acl, combined, lifecycle};
@@ -252,10 +252,7 @@ pub(super) async fn complete(
     };
     // The data must stay pinned until the record refers to it.
     drop(stored);
-    for remove in rows {
-        // Best effort: any remaining rows are orphans, which a later cleanup removes.
-        let _ = write_parts(call, &bucket, &key, Vec::new(), remove).await;
-    }
+    remove_rows(call, &bucket, &key, rows).await;
     Ok(response)
 }
 
@@ -271,9 +268,7 @@ pub(super) async fn abort(
         .abort(call, &mut bucket, &key)
         .await
         .map_err(map_missing_upload)?;
-    for remove in rows {
-        write_parts(call, &bucket, &key, Vec::new(), remove).await?;
-    }
+    remove_rows(call, &bucket, &key, rows).await;
     Ok(S3Response::new(AbortMultipartUploadOutput::default()))
 }
 

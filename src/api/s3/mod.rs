@@ -23,6 +23,7 @@ mod audit;
 mod auth;
 mod body;
 mod buckets;
+mod bulk_delete;
 mod call;
 mod checksums;
 mod chunked;

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use axum::http::StatusCode;
+use futures_util::future::{join_all, try_join_all};
 use s3s::dto::{
     CopyPartResult, CreateMultipartUploadInput, CreateMultipartUploadOutput, ETag, Range,
     UploadPartCopyInput, UploadPartCopyOutput, UploadPartInput, UploadPartOutput,
@@ -366,18 +367,35 @@ pub(super) async fn all_parts(
     id: &str,
     part_with_data: u32,
 ) -> Result<(UploadHead, Vec<UploadPartView>), S3Error> {
-    let (mut after, mut parts) = (0, Vec::new());
-    loop {
+    let read_page = |after: u32| async move {
         let page = (after, limits::OBJECT_LISTING_MAX, part_with_data);
-        let (upload, mut page) = open(call, bucket, key, id, page).await?;
+        let (upload, page) = open(call, bucket, key, id, page).await?;
         let bytes: usize = page.parts.iter().map(|part| part.part.size_bytes()).sum();
         call.authorized().admission.count_body(bytes)?;
-        parts.append(&mut page.parts);
-        match page.next {
-            Some(next) => after = next,
-            None => return Ok((upload, parts)),
-        }
+        Ok::<_, S3Error>((upload, page))
+    };
+    let (upload, first) = read_page(0).await?;
+    // The remaining pages are read concurrently, because the upload may be in another region.
+    let last_number = limits::UPLOAD_PARTS_MAX as u32;
+    let starts = (first.next.unwrap_or(last_number)..last_number).step_by(limits::OBJECT_LISTING_MAX);
+    let reads: Vec<_> = starts.map(read_page).collect();
+    let mut parts = first.parts;
+    for (_, page) in try_join_all(reads).await? {
+        // Pages overlap if the part numbers have gaps.
+        let after = parts.last().map_or(0, |part| part.number);
+        parts.extend(page.parts.into_iter().filter(|part| part.number > after));
     }
+    Ok((upload, parts))
+}
+
+/// Concurrently removes the remaining batches of rows of an upload that has ended. Ignores errors,
+/// because the lifecycle worker removes leftover rows.
+pub(super) async fn remove_rows(call: &Call, bucket: &OpenBucket, key: &Key, batches: Vec<Vec<SubKey>>) {
+    let mut removals = Vec::new();
+    for rows in batches {
+        removals.push(write_parts(call, bucket, key, Vec::new(), rows));
+    }
+    join_all(removals).await;
 }
 
 /// Splits an upload's row keys into batches that each fit in one write. The head row is in the

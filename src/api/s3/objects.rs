@@ -3,11 +3,8 @@
 
 use std::sync::Arc;
 
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
-use s3s::dto::{
-    DeleteObjectInput, DeleteObjectOutput, DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, ETag,
-    Error as FailedObject, PutObjectInput, PutObjectOutput, StreamingBlob,
-};
+use axum::http::{HeaderMap, HeaderValue, header};
+use s3s::dto::{DeleteObjectInput, DeleteObjectOutput, ETag, PutObjectInput, PutObjectOutput, StreamingBlob};
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, TrailingHeaders};
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, version_id};
@@ -16,7 +13,7 @@ use crate::api::s3::checksums::{
 };
 use crate::api::s3::conditions::{Conditions, DeleteConditions};
 use crate::api::s3::encryption::Protection;
-use crate::api::s3::errors::{body_signature_error, error, invalid_argument, invalid_request, malformed_xml};
+use crate::api::s3::errors::{body_signature_error, error, invalid_argument, invalid_request};
 use crate::api::s3::headers::{parse_date, stored_headers, stored_metadata};
 use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::storage_class;
@@ -24,7 +21,6 @@ use crate::api::s3::{acl, lifecycle, lock, tags, versions};
 use crate::model::bucket::Versioning;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, SubKey};
-use crate::model::limits;
 use crate::model::object::{self, NULL_VERSION, ObjectVersion};
 use crate::model::request::{Operation, Precondition, WriteEffect};
 use crate::model::session::SessionToken;
@@ -227,10 +223,10 @@ pub(super) async fn put(
 
 /// The result of deleting an object.
 #[derive(Default)]
-struct Deleted {
+pub(super) struct Deleted {
     /// ID of the version that was removed, or of the delete marker that was written.
-    id: Option<String>,
-    is_marker: bool,
+    pub(super) id: Option<String>,
+    pub(super) is_marker: bool,
 }
 
 /// Returns a session token that makes a request wait until version `id` has replicated from the
@@ -242,7 +238,8 @@ fn replication_barrier(call: &Call, id: &SubKey) -> Option<SessionToken> {
     (is_remote && api.sessions.is_plausible(&session)).then_some(session)
 }
 
-async fn delete_one(
+/// Removes version `id` of an object, or deletes the current version.
+pub(super) async fn delete_one(
     call: &Call,
     mut bucket: OpenBucket,
     name: &str,
@@ -250,7 +247,13 @@ async fn delete_one(
     mut expected: DeleteConditions,
 ) -> Result<Deleted, S3Error> {
     let key = key(name)?;
-    if expected.size.is_some() || expected.modified.is_some() {
+    let needs_read = expected.size.is_some() || expected.modified.is_some();
+    let mut barrier = id.as_ref().and_then(|id| replication_barrier(call, id));
+    if needs_read || expected.condition != Precondition::None {
+        // A version that is still replicating must not count as missing.
+        bucket.session.merge(&barrier.take().unwrap_or_default());
+    }
+    if needs_read {
         let version = id.as_ref().map(SubKey::as_str);
         call.authorize_comparison(&bucket.name, &key, version).await?;
         // The home region evaluates all conditions, even conditions that require a read.
@@ -280,7 +283,7 @@ async fn delete_one(
     let removal = lock::removal(call, (&bucket, &key), &removed, condition);
     let mut applied = call.write(&bucket, &key, removal).await?;
     let has_removed = applied.iter().any(|applied| applied.version.is_some());
-    if !has_removed && let Some(session) = replication_barrier(call, &removed) {
+    if !has_removed && let Some(session) = barrier {
         bucket.session = session;
         let retry = lock::removal(call, (&bucket, &key), &removed, Precondition::None);
         applied = call.write(&bucket, &key, retry).await?;
@@ -321,79 +324,5 @@ pub(super) async fn delete(
         delete_marker: deleted.is_marker.then_some(true),
         version_id: deleted.id,
         ..DeleteObjectOutput::default()
-    }))
-}
-
-/// Authorizes and deletes one object of a `DeleteObjects` request.
-async fn delete_entry(
-    call: &Call,
-    (bucket_name, key, version): (&str, &str, Option<&str>),
-    expected: DeleteConditions,
-) -> Result<Deleted, S3Error> {
-    let attempt = AccessAttempt {
-        version,
-        ..AccessAttempt::new("DeleteObjects", call.bucket_name()?, Some(key))
-    };
-    let bucket = call.bucket_for(&attempt).await?;
-    let id = version_id(version)?;
-    // Logged first, because a delete can take effect after a timeout or a disconnect.
-    call.audit_object(
-        "s3.DeleteObject",
-        (bucket_name, key, version),
-        StatusCode::ACCEPTED,
-    );
-    delete_one(call, bucket, key, id, expected).await
-}
-
-/// Handles `DeleteObjects`. Each object is a separate record, so objects are deleted sequentially
-/// and reported individually.
-pub(super) async fn delete_many(
-    call: &Call,
-    input: DeleteObjectsInput,
-) -> S3Result<S3Response<DeleteObjectsOutput>> {
-    let requested = input.delete;
-    // The limit is inclusive.
-    if requested.objects.is_empty() || requested.objects.len() > limits::OBJECT_LISTING_MAX {
-        return Err(malformed_xml("the request must list between 1 and 1000 objects"));
-    }
-    let is_quiet = requested.quiet == Some(true);
-    let (mut deleted, mut errors) = (Vec::new(), Vec::new());
-    for object in requested.objects {
-        let requested = DeleteConditions {
-            condition: match object.e_tag {
-                None => Precondition::None,
-                Some(tag) if tag.value() == "*" => Precondition::Exists,
-                Some(tag) => Precondition::Matches(tag.into_strong().into_iter().collect()),
-            },
-            size: object.size,
-            modified: object.last_modified_time,
-        };
-        let (key, version) = (object.key.as_str(), object.version_id.as_deref());
-        let outcome = delete_entry(call, (input.bucket.as_str(), key, version), requested).await;
-        call.log_batch_delete(key, version, outcome.as_ref().err());
-        match outcome {
-            Ok(_) if is_quiet => {}
-            Ok(outcome) => {
-                deleted.push(DeletedObject {
-                    delete_marker: outcome.is_marker.then_some(true),
-                    delete_marker_version_id: outcome.id.filter(|_| outcome.is_marker),
-                    version_id: object.version_id,
-                    key: Some(object.key),
-                });
-            }
-            // A missing bucket fails the whole request.
-            Err(err) if err.code() == &S3ErrorCode::NoSuchBucket => return Err(err),
-            Err(err) => errors.push(FailedObject {
-                code: Some(err.code().as_str().to_owned()),
-                message: err.message().map(str::to_owned),
-                key: Some(object.key),
-                version_id: object.version_id,
-            }),
-        }
-    }
-    Ok(S3Response::new(DeleteObjectsOutput {
-        deleted: Some(deleted),
-        errors: Some(errors),
-        ..DeleteObjectsOutput::default()
     }))
 }

@@ -14,8 +14,8 @@ use crate::api::s3::errors::error;
 use crate::api::s3::notifications;
 use crate::api::s3::storage_class;
 use crate::api::s3::{
-    acl, attributes, buckets, completion, copy, encryption, listing, lock, multipart, multipart_listing,
-    objects, policy, reading, tags,
+    acl, attributes, buckets, bulk_delete, completion, copy, encryption, listing, lock, multipart,
+    multipart_listing, objects, policy, reading, tags,
 };
 
 type Req<T> = S3Request<T>;
@@ -338,7 +338,7 @@ impl S3 for Operations {
     }
 
     async fn delete_objects(&self, request: Req<dto::DeleteObjectsInput>) -> Resp<dto::DeleteObjectsOutput> {
-        objects::delete_many(&self.0, request.input).await
+        bulk_delete::delete(&self.0, request.input).await
     }
 
     async fn copy_object(&self, request: Req<dto::CopyObjectInput>) -> Resp<dto::CopyObjectOutput> {

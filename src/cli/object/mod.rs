@@ -199,7 +199,7 @@ pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Outco
                 return Ok(Outcome::Success);
             }
             let prefix = into_prefix(object);
-            let deleting = for_each_object(&prefix, s3, context, async |object| s3.delete(object).await);
+            let deleting = delete_all(&prefix, s3, context);
             // Deleting is idempotent, so an empty prefix is a success.
             Box::pin(deleting).await.map(|_| Outcome::Success)
         }
@@ -253,6 +253,24 @@ async fn list(
         output.flush()?;
     }
     Ok(Outcome::Success)
+}
+
+/// Deletes every object under a prefix, with one request per page of the listing.
+async fn delete_all(prefix: &ObjectName, s3: &S3Client, context: &mut Context) -> Result<Outcome, CliError> {
+    let deleted = pages(s3, prefix, None).and_then(|page| async move {
+        s3.delete_page(&prefix.bucket, &page).await?;
+        let mut objects: Vec<Result<TransferredObject, CliError>> = Vec::new();
+        for object in page.contents {
+            let name = ObjectName {
+                bucket: prefix.bucket.clone(),
+                key: object.key,
+            };
+            objects.push(Ok(TransferredObject::new(&name, object.size)));
+        }
+        Ok::<_, CliError>(stream::iter(objects))
+    });
+    let transfer = Transfer::new(s3, 1, true);
+    transfer.run(deleted.try_flatten(), context).await
 }
 
 /// Applies an action to every object under a prefix.

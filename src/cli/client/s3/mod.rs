@@ -284,6 +284,30 @@ impl S3Client {
         Ok(())
     }
 
+    /// Deletes the objects of one page of a listing. After an error, some of them may be deleted.
+    pub(crate) async fn delete_page(&self, bucket: &str, page: &ObjectsPage) -> Result<(), ClientError> {
+        let mut keys = Vec::new();
+        for object in &page.contents {
+            if xml::can_represent(&object.key) {
+                keys.push(object.key.as_str());
+            } else {
+                let name = ObjectName {
+                    bucket: bucket.to_owned(),
+                    key: object.key.clone(),
+                };
+                self.delete(&name).await?;
+            }
+        }
+        if !keys.is_empty() {
+            let path = RequestPath::for_object(bucket, "").query("delete", "");
+            let mut request = Request::new(Method::POST, path);
+            request.body = xml::deletion(&keys).into();
+            self.send(request, 0, &|| format!("delete all listed objects from {bucket}"))
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Sends a request and parses the XML response.
     async fn request_xml<T: DeserializeOwned>(
         &self,
@@ -341,6 +365,17 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
 
 /// Parses an S3 error response. Responses to HEAD have only a status.
 fn problem(status: StatusCode, body: &[u8]) -> Problem {
+    if let Ok(xml::FailedDeletes { error: failures }) = parse(body)
+        && let Some(first) = failures.first()
+    {
+        let detail = format!(
+            "{} failed, starting with {:?}: {}",
+            failures.len(),
+            first.key,
+            first.message
+        );
+        return Problem::new(status.as_u16(), first.code.clone(), detail);
+    }
     match parse::<ErrorDocument>(body) {
         Ok(document) => Problem::new(status.as_u16(), document.code, document.message),
         Err(_) if body.is_empty() => {
@@ -385,6 +420,8 @@ mod tests {
             message(StatusCode::NOT_FOUND, body),
             "there is none (NoSuchKey, HTTP 404)"
         );
+        let partial = b"<DeleteResult><Error><Code>AccessDenied</Code><Key>k</Key></Error></DeleteResult>";
+        assert!(message(StatusCode::OK, partial).contains("1 failed, starting with \"k\""));
         assert_eq!(message(StatusCode::FORBIDDEN, b""), "(Forbidden, HTTP 403)");
         assert!(message(StatusCode::BAD_GATEWAY, b"<html>nginx</html>").contains("nginx"));
     }

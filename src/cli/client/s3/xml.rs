@@ -138,6 +138,39 @@ pub(super) struct ErrorDocument {
     pub(super) message: String,
 }
 
+/// The response to a quiet `DeleteObjects` request that failed for at least one key.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct FailedDeletes {
+    pub(super) error: Vec<FailedDelete>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct FailedDelete {
+    pub(super) key: String,
+    pub(super) code: String,
+    #[serde(default)]
+    pub(super) message: String,
+}
+
+/// Returns whether every XML parser preserves `key`.
+pub(super) fn can_represent(key: &str) -> bool {
+    let is_unsafe = |ch: char| ch.is_control() || matches!(ch, '\u{fffe}' | '\u{ffff}');
+    key.trim() == key && !key.contains(is_unsafe)
+}
+
+/// Builds the body of a quiet `DeleteObjects` request.
+pub(super) fn deletion(keys: &[&str]) -> String {
+    let mut body = "<Delete><Quiet>true</Quiet>".to_owned();
+    for key in keys {
+        body.push_str("<Object><Key>");
+        body.push_str(&quick_xml::escape::escape(*key));
+        body.push_str("</Key></Object>");
+    }
+    body + "</Delete>"
+}
+
 /// Builds the body of a `CompleteMultipartUpload` request.
 pub(super) fn completion(parts: &[Part]) -> String {
     let parts = parts.iter().map(|part| {

@@ -219,7 +219,7 @@ impl Barriers {
             .filter(|region| *region != self.identity.region && origin.node.is_none());
         let Some(sender) = sender else { return Ok(()) };
         // The wait occupies a stream to each leader.
-        let _permit = execution.acquire(Queue::ForwardedRequests, 1).await?;
+        let _permit = execution.acquire(Queue::RegionQueries, 1).await?;
         let applied = timeout_at(execution.deadline, self.frontiers.wait(frontier, sender)).await;
         let local = self.identity.region;
         applied.map_err(|_| {

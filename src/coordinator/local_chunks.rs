@@ -34,6 +34,8 @@ use crate::wire::requests::{ChunkRequest, encode_response};
 
 /// Maximum wait for another region's writes. A healthy link needs a few heartbeats.
 const REMOTE_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which a waiting request checks whether the disk is stalled.
+const STALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Stores, reads and serves this node's chunks.
 pub(crate) struct LocalChunks {
@@ -50,12 +52,36 @@ pub(crate) struct LocalChunks {
 }
 
 impl LocalChunks {
+    /// Awaits a chunk store operation, but fails if the operation is slow while the disk is stalled.
+    async fn unless_stalled<T>(
+        &self,
+        mut operation: impl Future<Output = T> + Unpin,
+    ) -> Result<T, RegionError> {
+        let mut was_stalled = self.chunks.stored().is_stalled();
+        loop {
+            if let Ok(output) = tokio::time::timeout(STALL_POLL_INTERVAL, &mut operation).await {
+                return Ok(output);
+            }
+            // One observation is not sufficient, because the whole process may have been paused.
+            let is_stalled = self.chunks.stored().is_stalled();
+            if is_stalled && was_stalled {
+                let node = self.identity.node;
+                return Err(RegionError::unavailable(format!(
+                    "an object disk of {node} is not responding: use another node or region"
+                )));
+            }
+            was_stalled = is_stalled;
+        }
+    }
+
     /// Returns, for each chunk, whether this node has it. Also protects the chunks from removal by
     /// any garbage collection sweep that is already running.
     pub(super) async fn has_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
         let stored = self.chunks.stored();
         self.chunks.sweeps.protect(stored, ids);
-        stored.has(ids).await.map_err(|error| unavailable(&error))
+        self.unless_stalled(stored.has(ids))
+            .await?
+            .map_err(|error| unavailable(&error))
     }
 
     /// Returns, for each chunk, whether this node has it or can read it from a pack.
@@ -149,8 +175,8 @@ impl LocalChunks {
                 return Err(RegionError::no_room_for_upload());
             }
         }
-        self.store_local_chunk(chunk)
-            .await
+        self.unless_stalled(Box::pin(self.store_local_chunk(chunk)))
+            .await?
             .map_err(|error| unavailable(&error))
     }
 
@@ -180,7 +206,7 @@ impl LocalChunks {
     /// Reads a local chunk. Returns `None` if it is missing or unreadable. A corrupt chunk is
     /// scheduled to be fetched again.
     pub(crate) async fn read_local_chunk(&self, id: ChunkId) -> Option<Bytes> {
-        match self.chunks.stored().get(id).await {
+        match self.unless_stalled(self.chunks.stored().get(id)).await.ok()? {
             Ok(chunk) => chunk,
             Err(error) => {
                 tracing::error!(region = %self.identity.region, %error, "failed to read object chunk; falling back to other nodes");

@@ -68,6 +68,7 @@ pub(crate) mod replicas;
 pub(crate) mod replication_admin;
 pub(crate) mod response;
 pub(crate) mod rollback_survey;
+pub(crate) mod session_requests;
 pub(crate) mod sessions;
 pub(crate) mod settings;
 pub(crate) mod settings_store;

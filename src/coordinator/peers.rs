@@ -207,7 +207,7 @@ impl PeerRequestHandler for PeerHandler {
                 encode_response(&Box::pin(self.region_log.serve(partition, *request)).await)
             }
             PeerRequest::Barrier(request) => Box::pin(self.serve_barrier(from, *request)).await?,
-            PeerRequest::LogEnds => encode_response(&self.region_log.log_ends()),
+            PeerRequest::LogEnds => encode_response(&Box::pin(self.region_log.log_ends()).await),
             PeerRequest::Rollback => encode_response(&self.rollback_survey.report()),
             PeerRequest::Relay(request) => {
                 let executed = self.relay_handler.execute(from, &request).await;

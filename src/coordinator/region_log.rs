@@ -15,7 +15,7 @@ use crate::model::errors::RegionError;
 use crate::model::feed::Position;
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
-use crate::model::partition_set::PartitionScope;
+use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::region_list::MemberState;
 use crate::model::tick::Tick;
 use crate::partition::events;
@@ -148,7 +148,7 @@ impl RegionLog {
                 .find(|partition| !ends.contains_key(partition))
         };
         loop {
-            ends.extend(self.log_ends());
+            ends.extend(Box::pin(self.log_ends()).await);
             let mut calls = FuturesUnordered::new();
             if let Some(router) = &self.router {
                 for node in router.reachable_peers() {
@@ -189,8 +189,9 @@ impl RegionLog {
     ///
     /// A closed timestamp advances only when its region writes. For an idle region, the resolved
     /// timestamp instead relies on the bound on clock drift.
-    pub(super) fn log_ends(&self) -> Vec<(PartitionId, LogEnd)> {
+    pub(super) async fn log_ends(&self) -> Vec<(PartitionId, LogEnd)> {
         let (now, tick, list) = (self.clock.earlier_time(), self.clock.tick(), self.peers.list());
+        let led = self.confirm_led_partitions().await;
         let before =
             |idle_at: Tick| Hlc::from_wall(now.minus(tick.duration_since(idle_at) + self.max_clock_drift));
         let writers = list
@@ -212,12 +213,30 @@ impl RegionLog {
                 latest: view.timestamps.values().copied().max().unwrap_or_default(),
             }
         };
-        let led = self
+        led.iter()
+            .map(|partition| (partition, self.partitions.read(partition, end_of)))
+            .collect()
+    }
+
+    /// Returns the partitions whose leadership a lease or a quorum confirms.
+    async fn confirm_led_partitions(&self) -> PartitionSet {
+        let led: PartitionSet = self
             .partitions
             .ids()
-            .filter(|partition| self.groups.leads_by_lease(*partition));
-        led.map(|partition| (partition, self.partitions.read(partition, end_of)))
-            .collect()
+            .filter(|id| self.groups.leads(*id))
+            .collect();
+        let leased: PartitionSet = led.iter().filter(|id| self.groups.leads_by_lease(*id)).collect();
+        let unleased = led.difference(&leased);
+        if unleased.is_empty() {
+            return leased;
+        }
+        let confirming = self
+            .replicas
+            .catch_up_with_region(PartitionScope::Subset(unleased));
+        match timeout_at(Instant::now() + TIMEOUT / 2, confirming).await {
+            Ok(Ok(())) => led.iter().filter(|id| self.groups.leads(*id)).collect(),
+            Ok(Err(_)) | Err(_) => leased,
+        }
     }
 }
 

@@ -31,6 +31,8 @@ use crate::topology::partition_table::PartitionTable;
 pub(super) const SHIPMENT_TIMEOUT: Duration = Duration::from_millis(30);
 /// Interval at which a waiting read checks whether the local replica has stopped.
 const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Limit on catching up with the region for callers without a deadline. Allows for several elections.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// This region cannot serve a request until a resync completes.
 #[derive(Debug)]
@@ -128,8 +130,18 @@ impl Replicas {
     /// immediately in a single-node region.
     ///
     /// # Errors
-    /// Fails immediately if too few nodes of the region are reachable.
+    /// Fails immediately if too few nodes of the region are reachable, and otherwise after
+    /// [`CATCH_UP_TIMEOUT`].
     pub(crate) async fn catch_up_with_region(&self, scope: PartitionScope) -> Result<(), RegionError> {
+        let catching_up = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up_with_leaders(scope));
+        Box::pin(catching_up).await.map_err(|_| {
+            RegionError::unavailable(
+                "this node cannot catch up with the rest of its region: use another node",
+            )
+        })?
+    }
+
+    async fn catch_up_with_leaders(&self, scope: PartitionScope) -> Result<(), RegionError> {
         let Some(read_index) = &self.read_index else {
             return Ok(());
         };
@@ -145,14 +157,14 @@ impl Replicas {
 
     /// Runs [`Self::catch_up_with_region`] on behalf of a client. If `scope` spans several
     /// partitions, first acquires a permit to limit how many such requests the client runs
-    /// concurrently.
+    /// concurrently. The caller must apply the client's timeout.
     pub(super) async fn catch_up_for_client(
         &self,
         scope: PartitionScope,
         admission: Option<&Admission>,
     ) -> Result<(), RegionError> {
         let _permit = catch_up_permit(scope, admission).await;
-        self.catch_up_with_region(scope).await
+        self.catch_up_with_leaders(scope).await
     }
 
     /// Runs [`Self::catch_up_with_region`] for the partition that stores a namespace's

@@ -20,6 +20,7 @@ use crate::catalog::scope::EngineScope;
 use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
 use crate::model::consensus::REGION_GROUP;
 use crate::model::errors::{Committed, RegionError};
+use crate::model::footprint;
 use crate::model::hlc::{Hlc, HybridClock, check_timestamp};
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
@@ -95,6 +96,10 @@ impl Sessions {
         if tokens.is_empty() {
             return None;
         }
+        let share = footprint::PARTITIONS_MAX / tokens.len();
+        for token in tokens.values_mut() {
+            token.footprint.truncate(share, |_| true);
+        }
         tokens.extend(self.decode_all(issued).ok()?);
         Some(URL_SAFE_NO_PAD.encode(self.codec().encode_all(&tokens)))
     }
@@ -102,10 +107,11 @@ impl Sessions {
     /// Encodes a session token in the text form used by clients, without removed regions.
     pub(crate) fn encode_session(&self, token: &SessionToken) -> String {
         let list = self.peers.list();
-        if !list.has_departed() {
+        if !list.has_departed() && token.footprint.iter().count() <= footprint::PARTITIONS_MAX {
             return URL_SAFE_NO_PAD.encode(self.codec().encode_all([(&self.engine(), token)]));
         }
         let mut token = token.clone();
+        token.footprint.truncate(footprint::PARTITIONS_MAX, |_| true);
         list.prune(&mut token);
         URL_SAFE_NO_PAD.encode(self.codec().encode_all([(&self.engine(), &token)]))
     }

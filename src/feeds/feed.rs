@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
 use crate::coordinator::region_log::Frontier;
@@ -27,6 +28,11 @@ use crate::wire::log_requests::{LogFilter, LogPage, LogRequest};
 /// Time for which all regions must report that they do not have a change before it counts as lost.
 /// It exceeds the time that a restarted region needs to recover its Raft logs.
 const LOSS_CONFIRMATION_TIME: Duration = Duration::from_secs(15);
+/// Time for which a node must be unhealthy before its idle feeds fail. Exceeds the default
+/// stabilization period, so that a momentary fault ends no feed.
+const UNHEALTHY_MS_MAX: u64 = 5_000;
+/// Number of partitions that an opening feed positions at once. Each may need two round trips.
+const CONCURRENT_SEEKS_MAX: usize = 32;
 
 /// The point at which a feed starts.
 #[derive(Debug)]
@@ -109,27 +115,37 @@ impl Feed {
 
     async fn seek(&mut self, time: WallTime) -> Result<(), RegionError> {
         self.cursor.started_at = time;
-        for partition in self.feeds.log.partitions.ids() {
-            let page = self
-                .request(partition, LogRequest::Seek(Hlc::from_wall(time).max(Hlc(1))))
-                .await?;
-            self.cursor.position[usize::from(partition.0)] = page.position;
-        }
-        Ok(())
+        let timestamp = Hlc::from_wall(time).max(Hlc(1));
+        self.reposition(vec![LogRequest::Seek(timestamp); self.cursor.position.len()])
+            .await
     }
 
     async fn resume(&mut self, cursor: Cursor) -> Result<(), RegionError> {
         self.cursor = cursor;
+        let mut requests = Vec::new();
         for (index, partition) in self.feeds.log.partitions.ids().enumerate() {
             let position = self.cursor.position[index].clone();
             let absent = position
                 .iter()
                 .filter(|dot| !self.opened_at.position[index].covers(dot));
             self.cursor.unconfirmed.extend(absent.map(|dot| (partition, dot)));
-            self.cursor.position[index] = self
-                .request(partition, LogRequest::Rewind(position))
-                .await?
-                .position;
+            requests.push(LogRequest::Rewind(position));
+        }
+        self.reposition(requests).await
+    }
+
+    /// Moves the cursor to the results of `requests`, which has one element per partition.
+    async fn reposition(&mut self, requests: Vec<LogRequest>) -> Result<(), RegionError> {
+        let requests: Vec<_> = self.feeds.log.partitions.ids().zip(requests).collect();
+        for batch in requests.chunks(CONCURRENT_SEEKS_MAX) {
+            let mut calls = Vec::new();
+            for (partition, request) in batch {
+                calls.push(self.request(*partition, request.clone()));
+            }
+            let pages = try_join_all(calls).await?;
+            for ((partition, _), page) in batch.iter().zip(pages) {
+                self.cursor.position[usize::from(partition.0)] = page.position;
+            }
         }
         Ok(())
     }
@@ -161,6 +177,20 @@ impl Feed {
                 "this region has not received the latest drop of the namespace: try again",
             )),
         }
+    }
+
+    /// Fails if this node may have stopped receiving changes. Called when the feed is idle, because
+    /// the client could not distinguish further checkpoints from those of a quiet namespace.
+    pub(crate) fn check_progress(&self) -> Result<(), RegionError> {
+        if let Some(reason) = self.feeds.log.groups.expelled() {
+            return Err(RegionError::unavailable(reason));
+        }
+        if self.feeds.health.unhealthy_ms() < UNHEALTHY_MS_MAX {
+            return Ok(());
+        }
+        Err(RegionError::unavailable(
+            "this node is unhealthy and may be missing changes: resume from the last cursor on another node",
+        ))
     }
 
     /// Returns whether the feed has returned all changes that existed when it was opened.

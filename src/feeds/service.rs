@@ -11,6 +11,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::scope::EngineScope;
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::region_log::{Frontier, RegionLog};
+use crate::health::monitor::HealthMonitor;
 use crate::model::errors::RegionError;
 use crate::model::feed::Cursor;
 use crate::model::ids::{ConsumerName, Namespace};
@@ -36,6 +37,7 @@ pub(crate) struct Feeds {
     pub(crate) placement: Option<PlacementId>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) consumers: Arc<ConsumerCatalog>,
+    pub(crate) health: Arc<HealthMonitor>,
     pub(crate) log: Arc<RegionLog>,
     pub(crate) iam: Arc<IamRecords>,
     pub(crate) retention: Duration,

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::health::conditions::Conditions;
 use crate::health::durability::{DurabilityCache, DurabilityReport};
-use crate::health::monitor::{HealthMonitor, HealthReport};
+use crate::health::monitor::{DISK_FULL_REASON, DISK_STALLED_REASON, HealthMonitor, HealthReport};
 use crate::health::overview::{Leaderless, RegionOverview, join_node_names, overview};
 use crate::health::scrub::ScrubState;
 use crate::health::status::StatusReporter;
@@ -17,7 +17,7 @@ use crate::model::region_list::MemberState;
 use crate::model::replication::resync::ResyncProgress;
 use crate::model::tick::Tick;
 use crate::ports::clock::{Clock as _, ClusterClock};
-use crate::storage::Database;
+use crate::storage::{Database, NodeChunks};
 use crate::supervision::{ActivityStatus, Registry};
 use crate::topology::counterparts::Counterparts;
 use crate::topology::group_table::{GroupTable, SuspectedFailures};
@@ -39,6 +39,7 @@ pub struct HealthChecker {
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) database: Database,
+    pub(crate) chunks: Arc<NodeChunks>,
     pub(crate) monitor: Arc<HealthMonitor>,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) nodes: Arc<NodeTable>,
@@ -62,7 +63,8 @@ impl HealthChecker {
     /// Samples the node, steps the state machine and returns the result.
     pub fn check(&self) -> HealthReport {
         let now = self.clock.tick();
-        self.groups.set_full_nodes(&self.monitor.full_nodes(now));
+        self.groups
+            .set_full_nodes(&self.monitor.nodes_reporting(DISK_FULL_REASON, now));
         self.monitor.observe(self.identity.region, now, |pause_ms| {
             if let Some(pause_ms) = pause_ms {
                 for peer in self.peers.iter() {
@@ -160,6 +162,9 @@ impl HealthChecker {
         let inputs = HealthInputs {
             is_empty,
             blockers,
+            stalls: self.stalls(now),
+            is_lease_missing: self.is_lease_missing(),
+            is_object_disk_stalled: self.chunks.stored().is_stalled(),
             warnings,
             commit,
             missing: self.missing_changes(),
@@ -175,6 +180,40 @@ impl HealthChecker {
             peers: self.peers.voters().iter().map(sample_peer).collect(),
         };
         (inputs, clock_error_ms)
+    }
+
+    /// Describes the requests that cannot complete although a quorum is reachable.
+    fn stalls(&self, now: Tick) -> Vec<String> {
+        let mut reasons = Vec::new();
+        if self.monitor.are_reads_stalled() {
+            reasons.push("reads are stalled: this node cannot catch up with its leaders".to_owned());
+        }
+        let stalled = self.monitor.nodes_reporting(DISK_STALLED_REASON, now);
+        if !self.groups.partitions_needing(&stalled).is_empty() {
+            let nodes = join_node_names(&stalled);
+            reasons.push(format!("writes are waiting for the disks of {nodes}"));
+        }
+        reasons
+    }
+
+    fn is_lease_missing(&self) -> bool {
+        let mut led = self.groups.led().into_keys();
+        led.any(|partition| !self.groups.leads_by_lease(partition))
+    }
+
+    /// Returns whether this node rejects some requests for a reason that leaves it `degraded`: a
+    /// placement engine has failed, or its region is a secondary without a primary.
+    pub(crate) fn is_partly_unavailable(&self) -> bool {
+        let rejects_writes = |engine: &Self| {
+            engine
+                .peers
+                .takeover
+                .rejects_writes(&engine.peers, engine.clock.tick())
+        };
+        let engines = self.placements.running();
+        rejects_writes(self)
+            || engines.iter().any(|(_, engine)| rejects_writes(&engine.checker))
+            || self.placement_warnings().count() > 0
     }
 
     /// Describes the failed placement engines. They are only warnings, because the node must keep

@@ -2,7 +2,7 @@
 //! await.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use parking_lot::Mutex;
 
@@ -27,7 +27,9 @@ const TRANSITION_HISTORY_MAX: usize = 256;
 
 /// Start of the health reason of a node whose data disk is full. Reports have no other field for
 /// this state, so the text is part of the protocol.
-const DISK_FULL_REASON: &str = "writes are rejected, but reads continue: disk full";
+pub(super) const DISK_FULL_REASON: &str = "writes are rejected, but reads continue: disk full";
+/// Start of the health reason of a node whose data disk is stalled.
+pub(super) const DISK_STALLED_REASON: &str = "a commit has been waiting for the disk";
 
 /// Tracks the region's health state and its inputs.
 #[derive(Debug)]
@@ -40,6 +42,7 @@ pub struct HealthMonitor {
     retry_after_seconds: u64,
     staleness_percent: u64,
     shed: Counter,
+    are_reads_stalled: AtomicBool,
     /// Latest health report from each other node in the region, with the time it was received.
     node_reports: Mutex<BTreeMap<NodeId, (Tick, NodeHealth)>>,
 }
@@ -87,6 +90,7 @@ impl HealthMonitor {
             retry_after_seconds: stabilization_ms.div_ceil(1000),
             staleness_percent,
             shed: Counter::default(),
+            are_reads_stalled: AtomicBool::new(false),
             node_reports: Mutex::default(),
         }
     }
@@ -110,6 +114,24 @@ impl HealthMonitor {
     pub fn commit_delay(&self, committer: &dyn Committer, now: Tick) -> CommitDelay {
         let batch = committer.batch_in_flight();
         self.commits.lock().read(now, batch)
+    }
+
+    /// Records whether linearizable reads fail to complete on this node.
+    pub(crate) fn set_reads_stalled(&self, are_stalled: bool) {
+        self.are_reads_stalled.store(are_stalled, Ordering::Relaxed);
+    }
+
+    pub(super) fn are_reads_stalled(&self) -> bool {
+        self.are_reads_stalled.load(Ordering::Relaxed)
+    }
+
+    /// Returns how long this node had been unhealthy at the last check, or 0 in any other state.
+    pub(crate) fn unhealthy_ms(&self) -> u64 {
+        if self.serving_state() != RegionState::Unhealthy {
+            return 0;
+        }
+        let inner = self.inner.lock();
+        inner.checked_at.millis_since(inner.machine.since())
     }
 
     fn serving_state(&self) -> RegionState {
@@ -168,7 +190,7 @@ impl HealthMonitor {
     pub fn local_health(&self) -> NodeHealth {
         let inner = self.inner.lock();
         NodeHealth {
-            state: inner.machine.state(),
+            state: inner.machine.state_for_peers(),
             reasons: inner.machine.reasons().to_vec(),
         }
     }
@@ -198,17 +220,13 @@ impl HealthMonitor {
         report.is_some_and(|(_, health)| health.state == RegionState::Unhealthy)
     }
 
-    /// Returns the other nodes that recently reported a full data disk.
-    pub(super) fn full_nodes(&self, now: Tick) -> BTreeSet<NodeId> {
+    /// Returns the other nodes that recently reported a reason that starts with `prefix`.
+    pub(super) fn nodes_reporting(&self, prefix: &str, now: Tick) -> BTreeSet<NodeId> {
         let reports = self.node_reports.lock();
-        let full = reports.iter().filter(|(_, (received_at, health))| {
-            is_recent(*received_at, now)
-                && health
-                    .reasons
-                    .iter()
-                    .any(|reason| reason.starts_with(DISK_FULL_REASON))
+        let matching = reports.iter().filter(|(_, (received_at, health))| {
+            is_recent(*received_at, now) && health.reasons.iter().any(|reason| reason.starts_with(prefix))
         });
-        full.map(|(node, _)| *node).collect()
+        matching.map(|(node, _)| *node).collect()
     }
 
     /// Combines this node's report with recent reports from other nodes into the region's health.

@@ -10,6 +10,7 @@ use crate::topology::peer_view::LinkState;
 const CLOCKS: &str = "Synchronize the clocks of all nodes with NTP.";
 const DISK: &str = "Check the free space and latency of the node's disk, and the node's log.";
 const LINK: &str = "Check the bandwidth between the regions and the load on this region's disks.";
+const NODES: &str = "Check the CPU load of the region's nodes, and the latency and packet loss between them.";
 const WAIT: &str = "No action is needed. The region recovers automatically.";
 const FALLBACK: &str = "Check the node's log, and see docs/operations/troubleshooting.md.";
 
@@ -36,6 +37,8 @@ const REMEDIES: &[(&str, &str)] = &[
     ("writes are failing", DISK),
     ("waiting for the disk", DISK),
     ("the disk is slow", DISK),
+    ("reads are stalled", NODES),
+    ("leader leases", NODES),
     (
         "has stopped",
         "Fix the cause shown in the node's log. The partition retries every minute.",

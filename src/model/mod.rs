@@ -18,6 +18,7 @@ pub mod erasure;
 pub mod errors;
 pub mod feature_level;
 pub mod feed;
+pub mod footprint;
 pub mod frontier;
 pub mod generations;
 pub mod health;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::footprint::Footprint;
 use crate::model::hlc::Hlc;
 use crate::model::ids::RegionId;
 
@@ -65,6 +66,10 @@ pub struct SessionToken {
     /// Epoch of the region list that a node needs in order to honor the token. The epoch stands in
     /// for the timestamps of removed regions. It is 0 if no region was ever removed.
     pub epoch: u64,
+    /// The accesses that produced the timestamps. If it is empty, the timestamps apply to all
+    /// partitions. Only the text form that clients hold includes it.
+    #[serde(skip)]
+    pub footprint: Footprint,
 }
 
 impl SessionToken {
@@ -72,12 +77,33 @@ impl SessionToken {
     pub fn observe(&mut self, region: RegionId, timestamp: Hlc) {
         let seen = self.timestamps.entry(region).or_default();
         *seen = (*seen).max(timestamp);
+        if !self.footprint.is_empty() {
+            self.footprint.observe((region, None), timestamp);
+        }
+    }
+
+    /// Removes and returns the footprint, or derives a footprint from the timestamps.
+    pub fn take_footprint(&mut self) -> Footprint {
+        let mut footprint = std::mem::take(&mut self.footprint);
+        if footprint.is_empty() {
+            for (region, timestamp) in self.iter() {
+                footprint.observe((region, None), timestamp);
+            }
+        }
+        footprint
     }
 
     /// Merges `other` by taking the maximum timestamp per region.
     pub fn merge(&mut self, other: &Self) {
+        let footprint = (!other.footprint.is_empty()).then(|| self.take_footprint());
         for (region, timestamp) in &other.timestamps {
             self.observe(*region, *timestamp);
+        }
+        if let Some(footprint) = footprint {
+            self.footprint = footprint;
+            for (access, timestamp) in other.footprint.iter() {
+                self.footprint.observe(access, timestamp);
+            }
         }
         self.epoch = self.epoch.max(other.epoch);
     }
@@ -85,6 +111,10 @@ impl SessionToken {
     /// Removes the timestamp of `region`.
     pub fn remove(&mut self, region: RegionId) {
         self.timestamps.remove(&region);
+        // The region may have served the changes of other regions.
+        if self.footprint.regions().contains(&region) {
+            self.footprint = Footprint::default();
+        }
     }
 
     /// Returns the highest timestamp observed from `region`, or zero if there is none.

@@ -66,6 +66,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("raft/commit-index", Task, false, Raft),
     ("raft/pauses", Worker, false, Raft),
     ("raft/node-health", Worker, false, Raft),
+    ("raft/progress", Worker, false, Raft),
     ("raft/surplus-replicas", Worker, false, Raft),
     ("raft/recovery", Task, true, RaftStartup),
     ("raft/configuration-sync", Worker, false, RaftStartup),

@@ -173,6 +173,11 @@ pub trait ChunkStore: Send + Sync + 'static {
 
     /// Returns the current space usage. Takes only microseconds.
     fn usage(&self) -> ChunkUsage;
+
+    /// Returns whether a disk operation has been in flight for so long that clients time out.
+    fn is_stalled(&self) -> bool {
+        false
+    }
 }
 
 /// Guard that prevents a chunk from being removed.

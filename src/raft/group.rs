@@ -17,6 +17,7 @@ use super::machine::StateMachine;
 use super::network::RaftPeers;
 use super::ports::{AllowedVote, GroupMachine, GroupNetwork, GroupRpcError, VotePolicy};
 use super::proposer::Proposer;
+use super::read_rounds::ReadRounds;
 use super::retention::Retention;
 use super::snapshot_sender::SnapshotSender;
 use super::types::{EncodedProposal, GroupTypes, LogId, StorageError, Vote, epoch_of};
@@ -36,8 +37,7 @@ use crate::wire::raft::{StoredEntry, StoredLogId, StoredVote};
 /// at about this interval, even with heartbeats disabled. Openraft also uses the value as its
 /// append timeout, so `network.rs` enforces a separate timeout.
 const HEARTBEAT_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
-/// Time that a candidate waits for a vote. Openraft also rejects candidates for this long after
-/// contact with a leader.
+/// Time for which openraft rejects candidates after contact with a leader.
 ///
 /// The timeouts in [`crate::model::consensus::votes`] are longer and normally take precedence, but
 /// a leadership transfer has to wait for this timeout.
@@ -144,6 +144,7 @@ pub struct Group {
     pub(super) blocking: BlockingWork,
     pub(super) machine: Arc<dyn GroupMachine>,
     proposer: Arc<Proposer>,
+    read_rounds: Arc<ReadRounds>,
     dispatched: watch::Receiver<RaftIndex>,
     commit_tracker: Arc<CommitTracker>,
     pub(super) retention: Arc<Retention>,
@@ -223,6 +224,7 @@ impl Group {
             store,
             machine: parts.machine,
             proposer,
+            read_rounds: Arc::default(),
             dispatched,
             commit_tracker,
             blocking: parts.blocking,
@@ -278,9 +280,13 @@ impl Group {
     /// # Errors
     /// Returns [`GroupRpcError`] if this node is not the leader or no quorum responds.
     pub async fn read_index(&self) -> Result<RaftIndex, GroupRpcError> {
-        let read = self.raft.get_read_log_id().await;
-        let (read, _) = read.map_err(|error| GroupRpcError(error.to_string()))?;
-        Ok(RaftIndex(read.map_or(0, |id| id.index)))
+        let raft = self.raft.clone();
+        let round = self.read_rounds.join(async move {
+            let read = raft.get_read_log_id().await;
+            let (read, _) = read.map_err(|error| GroupRpcError(error.to_string()))?;
+            Ok(RaftIndex(read.map_or(0, |id| id.index)))
+        });
+        round.await
     }
 
     /// Returns the highest commit index sent to other members. They may have applied that entry and

@@ -25,9 +25,9 @@ use crate::wire::raft::StoredEntry;
 
 type RpcError = RPCError<RaftNodeId, NodeRole, RaftError<RaftNodeId>>;
 
-/// Timeout for an append request without entries. A leader without a lease sends such a request for
-/// every read, so the timeout is short to keep them from accumulating.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(600);
+/// Timeout for a vote and for an append request without entries. Far longer than a lease, because
+/// reads depend on such appends precisely when round trips are too slow to renew the lease.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay before the first [`QUICK_RETRIES`] retries of a failed append. After a split, a follower
 /// rejects appends until it has split too, and the group cannot commit in the meantime.
@@ -155,7 +155,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         let (committed, previous) = (rpc.leader_commit.filter(|_| !is_notified), rpc.prev_log_id);
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
         let timeout = match rpc.entries.is_empty() {
-            true => HEARTBEAT_TIMEOUT,
+            true => RESPONSE_TIMEOUT,
             false => TRANSFER_TIMEOUT,
         };
         let request = GroupRequest::Append {
@@ -199,14 +199,14 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
     async fn vote(
         &mut self,
         rpc: VoteRequest<RaftNodeId>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<RaftNodeId>, RpcError> {
         let request = GroupRequest::Vote {
             group: self.group,
             vote: rpc.vote.into(),
             last: rpc.last_log_id.map(Into::into),
         };
-        match self.call(request, option.hard_ttl()).await? {
+        match self.call(request, RESPONSE_TIMEOUT).await? {
             GroupResponse::Voted {
                 vote,
                 is_granted,

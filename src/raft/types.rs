@@ -17,7 +17,7 @@ impl openraft::RaftTypeConfig for GroupTypes {
     type Node = NodeRole;
     type Entry = openraft::Entry<Self>;
     type SnapshotData = SnapshotData;
-    type AsyncRuntime = openraft::TokioRuntime;
+    type AsyncRuntime = super::GroupRuntime;
     type Responder = openraft::impls::OneshotResponder<Self>;
 }
 

@@ -32,7 +32,15 @@ impl Elections {
         if now.millis_since(self.consensus.started) < VOTER_LEASE_MS || disk.is_stalled() {
             return Vec::new();
         }
-        let due = self.consensus.lock().reserve_campaigns(now, disk.is_unreliable());
+        let latency_ms = self
+            .leases
+            .nodes
+            .quorum_round_trip_ms(now)
+            .saturating_add(disk.mean_ms);
+        let due = self
+            .consensus
+            .lock()
+            .reserve_campaigns(now, disk.is_unreliable(), latency_ms);
         let mut candidates = Vec::new();
         for group in due {
             match self.running.get(group) {

@@ -40,6 +40,7 @@ mod outdated;
 mod parts;
 mod pauses;
 pub(crate) mod peers;
+mod progress;
 mod read_index;
 mod rebuilding;
 mod reconcile;

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::model::consensus::GroupId;
+use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
 use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::raft::RaftIndex;
-use crate::raft::GroupRpcError;
+use crate::raft::{Group, GroupRpcError};
 use crate::region::client::NodeClient;
 use crate::region::commit_index::CommitIndexQueue;
 use crate::region::leases::Leases;
@@ -94,10 +95,30 @@ impl ReadIndex {
         // Read the index before checking the lease, so that the lease covers the read.
         let mut index = group.announced_commit_index();
         if !self.leases.holds_lease(partition) {
-            index = group.read_index().await?;
+            index = Box::pin(self.confirm_without_lease(&group, partition)).await?;
         }
         let dispatched = group.wait_dispatched(partition, index).await?;
         Ok(dispatched.max(self.applied(partition)))
+    }
+
+    /// Obtains a read index from a quorum. Fails early, so that the caller retries, if the lease returns,
+    /// another node leads, or too few nodes are reachable.
+    async fn confirm_without_lease(
+        &self,
+        group: &Group,
+        partition: PartitionId,
+    ) -> Result<RaftIndex, GroupRpcError> {
+        let mut round = std::pin::pin!(group.read_index());
+        let interval = Duration::from_millis(HEARTBEAT_INTERVAL_MS);
+        loop {
+            if let Ok(confirmed) = tokio::time::timeout(interval, round.as_mut()).await {
+                return confirmed;
+            }
+            let has_quorum = self.router.consensus.lost_majority(partition).is_none();
+            if !has_quorum || !self.groups.leads_group(partition) || self.leases.holds_lease(partition) {
+                return Err(GroupRpcError("the leadership changed during the read".to_owned()));
+            }
+        }
     }
 
     fn applied(&self, partition: PartitionId) -> RaftIndex {

@@ -204,7 +204,12 @@ impl State {
     }
 
     /// Returns the groups in which this node should campaign now, and reserves its vote in each.
-    pub(super) fn reserve_campaigns(&mut self, now: Tick, is_disk_unreliable: bool) -> Vec<GroupId> {
+    pub(super) fn reserve_campaigns(
+        &mut self,
+        now: Tick,
+        is_disk_unreliable: bool,
+        latency_ms: u64,
+    ) -> Vec<GroupId> {
         let (local_id, suspected) = (self.local_id, self.liveness.suspected(now));
         let mut due = Vec::new();
         for group in &mut self.groups {
@@ -225,6 +230,7 @@ impl State {
                 leader: local_id,
             };
             let is_suspected = |member: MemberId| suspected.contains(&member);
+            group.candidacy.set_latency(latency_ms);
             if group.candidacy.is_due(now, local_id, &order, is_suspected)
                 && self.voter_leases.try_start_vote(now, group.id(), candidate)
             {

@@ -18,6 +18,7 @@ use crate::region::membership::Membership;
 use crate::region::node_health::HealthPoller;
 use crate::region::pauses::PauseSync;
 use crate::region::peers::{GroupEndpoints, RegionPeers};
+use crate::region::progress::ProgressProbe;
 use crate::region::read_index::ReadIndex;
 use crate::region::recovery::Surveyor;
 use crate::region::router::Router;
@@ -34,6 +35,7 @@ const TICK: Schedule = starting_now(HEARTBEAT_INTERVAL_MS).fixed_rate();
 const PAUSES: Schedule = starting_now(500);
 /// Schedule of the health polls, chosen to match the frequency of health probes.
 const NODE_HEALTH: Schedule = starting_now(1000).fixed_rate();
+const PROGRESS: Schedule = Schedule::every(Duration::from_secs(1));
 const SURPLUS_REPLICAS: Schedule = Schedule::every(Duration::from_secs(1));
 /// Splits start on notification. Retries back off, because each attempt stops the groups.
 const SPLIT: Schedule =
@@ -96,6 +98,11 @@ impl GroupTasks {
         tree.spawn_worker(Spec::new("pauses"), PAUSES, move || pause_sync.clone());
         let (spec, poller) = (Spec::new("node-health"), Arc::clone(&self.health_poller));
         tree.spawn_periodic(spec, NODE_HEALTH, poller, HealthPoller::poll_peers);
+        let probe = Arc::new(ProgressProbe {
+            reads: Arc::clone(&self.handles.reads),
+            health: Arc::clone(&self.health_poller.health),
+        });
+        tree.spawn_periodic(Spec::new("progress"), PROGRESS, probe, ProgressProbe::probe);
         let (spec, dropper) = (Spec::new("surplus-replicas"), Arc::clone(&self.dropper));
         tree.spawn_periodic(
             spec,

@@ -36,11 +36,11 @@ use crate::wire::group::{GroupRequest, GroupResponse};
 
 /// Timeout for checking that this region is a namespace's home region. After a timeout, the caller
 /// must retry the write. This limits how long a blocked write counts as in flight and can delay a
-/// handover. The timeout is slightly shorter than a leader election in the configuration partition.
-const HOME_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// handover. Without a lease, the check takes two round trips of about a second each.
+const HOME_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for one request to drain a partition's in-flight home region writes. After a timeout the
 /// request is retried, since the contacted leader may have been deposed without noticing.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Total time spent retrying to drain one partition's writes before an error with the cause is
 /// returned. Long enough for a leader election to complete.
 const DRAIN_RETRY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -190,6 +190,17 @@ impl NodeTable {
         })
     }
 
+    /// Returns the median round-trip time to the responsive nodes, or 0 if there are none.
+    pub(crate) fn quorum_round_trip_ms(&self, now: Tick) -> u64 {
+        let responsive = self.ids().filter(|node| !self.is_unresponsive(node, now));
+        let mut times: Vec<Duration> = responsive
+            .filter_map(|node| self.view(&node, now)?.round_trip)
+            .collect();
+        times.sort_unstable();
+        let median = times.get(times.len().saturating_sub(1) / 2);
+        median.map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+    }
+
     /// Returns snapshots of all other nodes, sorted by ID.
     pub fn views(&self, now: Tick) -> Vec<NodeView> {
         let views = self.nodes.keys().filter_map(|node| self.view(node, now));

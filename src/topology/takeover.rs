@@ -36,6 +36,11 @@ impl Takeover {
         matches!(*self.0.lock(), State::TakenOver | State::HandingBack(_))
     }
 
+    /// Returns whether this secondary has had no primary for longer than an election takes.
+    pub(crate) fn rejects_writes(&self, peers: &PeerRegions, now: Tick) -> bool {
+        matches!(*self.0.lock(), State::Waiting(since) if now.millis_since(since) > peers.timeout_ms())
+    }
+
     /// Advances the state during a health check, and returns the warning to report.
     pub(crate) fn observe(
         &self,

@@ -7,13 +7,17 @@
 //! Each placement has its own timestamps and region list. Its entries are named `N/REGION`, where
 //! `N` is the epoch in which the placement was created, and the entry `N/` holds its epoch.
 //!
+//! From feature level 3, an engine's timestamps can be followed by its footprint. Those entries are
+//! named `REGION@PARTITION`, or `REGION@` for all partitions.
+//!
 //! The libraries in `src/clients` read the timestamps, so update them with the format (decision
 //! 0079).
 
 use std::collections::BTreeMap;
 
+use crate::model::footprint;
 use crate::model::hlc::Hlc;
-use crate::model::ids::{ClusterName, RegionId};
+use crate::model::ids::{ClusterName, PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::placement::PLACEMENTS_MAX;
 use crate::model::region_list::Epoch;
@@ -121,6 +125,13 @@ impl TokenCodec {
             for (region, timestamp) in token.iter() {
                 push(region.as_str(), timestamp.0);
             }
+            for ((region, partition), timestamp) in token.footprint.iter() {
+                let name = match partition {
+                    Some(PartitionId(number)) => format!("{region}@{number}"),
+                    None => format!("{region}@"),
+                };
+                push(&name, timestamp.0);
+            }
         }
         let checksum = tag(&bytes);
         bytes.extend(checksum);
@@ -174,11 +185,19 @@ fn decode_content(content: &[u8]) -> Option<EngineTokens> {
             None => (None, name),
         };
         let token = tokens.entry(engine).or_default();
-        match (engine, region) {
-            (Some(_), "") => token.epoch = value,
-            _ => token.observe(region.parse::<RegionId>().ok()?, Hlc(value)),
+        match region.split_once('@') {
+            Some((region, "")) => token.footprint.observe((region.parse().ok()?, None), Hlc(value)),
+            Some((region, number)) => {
+                let partition = PartitionId(number.parse().ok()?);
+                token
+                    .footprint
+                    .observe((region.parse().ok()?, Some(partition)), Hlc(value));
+            }
+            None if engine.is_some() && region.is_empty() => token.epoch = value,
+            None => token.observe(region.parse::<RegionId>().ok()?, Hlc(value)),
         }
-        if token.iter().count() > ENTRIES_MAX || tokens.len() > ENGINES_MAX {
+        let is_footprint_too_large = token.footprint.iter().count() > ENTRIES_MAX + footprint::PARTITIONS_MAX;
+        if token.iter().count() > ENTRIES_MAX || is_footprint_too_large || tokens.len() > ENGINES_MAX {
             return None;
         }
         entries = rest;
@@ -235,6 +254,17 @@ mod tests {
             codec.decode_all(&codec.encode_all(&too_many)),
             Err(TokenError::Malformed)
         );
+    }
+
+    #[test]
+    fn footprint_round_trips() {
+        let mut token = token();
+        for access in regions().zip([None, Some(PartitionId(63))]) {
+            token.footprint.record(access, Hlc(5));
+        }
+        let tokens = EngineTokens::from([(None, token.clone()), (Some(Epoch(2)), token)]);
+        let bytes = codec("test").encode_all(&tokens);
+        assert_eq!(codec("test").decode_all(&bytes), Ok(tokens));
     }
 
     #[test]

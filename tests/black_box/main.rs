@@ -67,6 +67,7 @@ mod retention;
 mod rollbacks;
 mod scripts;
 mod splits;
+mod stalls;
 mod supervised;
 mod targets;
 mod traces;

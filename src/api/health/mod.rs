@@ -32,6 +32,12 @@ const REBUILDING: Parameter = Parameter::Text(
      rebuilt. Intended for pacing rolling restarts, not for load balancers",
 );
 
+const PARTIAL: Parameter = Parameter::Text(
+    "partial",
+    "If set to `503`, the probe also fails while a placement engine on this node has failed, or \
+     while this secondary rejects writes because it has no primary",
+);
+
 const LEAVING_DESCRIPTION: &str = "With `leaving=404`: the node is about to shut down";
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[
@@ -62,7 +68,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Checks whether this region should receive traffic.",
         Probe(|api, http| Box::pin(probes::probe(api, http, |health| health.region_serves))),
     )
-    .query(&[LEAVING, DRAINED, REBUILDING])
+    .query(&[LEAVING, DRAINED, REBUILDING, PARTIAL])
     .responses(200, "The region should receive traffic", json::<probes::Health>())
     .responses(
         503,

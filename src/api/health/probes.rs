@@ -24,6 +24,8 @@ const LEAVING_BY_404: &str = "leaving=404";
 const DRAINED_BY_503: &str = "drained=503";
 /// Query parameter that makes a restarted node fail the probe until missing copies are rebuilt.
 const REBUILDING_BY_503: &str = "rebuilding=503";
+/// Query parameter that makes a node fail the probe if it can serve only some requests.
+const PARTIAL_BY_503: &str = "partial=503";
 
 /// The health state and the reasons for any degradation.
 #[derive(Debug, Serialize, ToSchema)]
@@ -95,6 +97,9 @@ pub(super) async fn probe(
         health
             .reasons
             .push("the region has not confirmed that its missing copies are rebuilt".to_owned());
+    }
+    if has_param(PARTIAL_BY_503) && api.status.checker.is_partly_unavailable() {
+        health.region_serves = false;
     }
     let status = if passes(&health) {
         StatusCode::OK

@@ -12,6 +12,8 @@ use crate::model::tick::Tick;
 /// One interval allows for nodes detecting the leader's failure at different times, and another for
 /// polling delay. The third covers the election and the new leader's first heartbeat.
 pub const CANDIDATE_STEP_MS: u64 = 300;
+/// Upper bound on the delay between candidates in a slow region.
+const CANDIDATE_STEP_MS_MAX: u64 = 3_000;
 
 /// A node's election timer for one Raft group.
 #[derive(Debug, Default)]
@@ -23,6 +25,8 @@ pub struct Candidacy {
     /// Whether a voter rejected this node because its log is behind. The node cannot win an
     /// election while the voters with newer entries are running.
     rejected_for_stale_log: bool,
+    /// Estimated time to request and store a vote.
+    latency_ms: u64,
 }
 
 /// Number of election rounds that a candidate with a stale log waits before trying again. Without
@@ -34,6 +38,12 @@ impl Candidacy {
     /// Resets the timer because the group has a leader.
     pub fn on_leader_elected(&mut self) {
         *self = Self::default();
+    }
+
+    /// Sets the estimated time to request and store a vote. Slow candidates campaign further apart,
+    /// because each would otherwise interrupt the election of its predecessor.
+    pub fn set_latency(&mut self, latency_ms: u64) {
+        self.latency_ms = latency_ms;
     }
 
     /// Records a vote for another candidate, which postpones this node's own campaign.
@@ -62,7 +72,11 @@ impl Candidacy {
             return false;
         };
         let since = *self.leaderless_at.get_or_insert(now);
-        let steps = |count: usize| CANDIDATE_STEP_MS.saturating_mul(u64::try_from(count).unwrap_or(u64::MAX));
+        let step_ms = self
+            .latency_ms
+            .saturating_mul(2)
+            .clamp(CANDIDATE_STEP_MS, CANDIDATE_STEP_MS_MAX);
+        let steps = |count: usize| step_ms.saturating_mul(u64::try_from(count).unwrap_or(u64::MAX));
         let before = order[..rank].iter().filter(|voter| !is_down(**voter)).count();
         let due_at = match self.voted_at {
             None => since.plus_millis(steps(before)),

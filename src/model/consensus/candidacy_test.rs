@@ -92,3 +92,12 @@ fn candidate_with_stale_log_backs_off() {
     candidacy.on_leader_elected();
     assert!(candidacy.is_due(at(3000), first, &members(), |_| false));
 }
+
+#[test]
+fn slow_election_is_not_interrupted() {
+    let mut candidacy = Candidacy::default();
+    candidacy.set_latency(900);
+    let polls = (0..10_000).step_by(100);
+    let due = polls.filter(|ms| candidacy.is_due(at(*ms), members()[1], &members(), |_| false));
+    assert_eq!(due.collect::<Vec<u64>>(), [1800, 9000]);
+}

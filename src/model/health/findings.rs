@@ -15,6 +15,8 @@ const ELECTION_MS_MAX: u64 = 10_000;
 pub struct Findings {
     /// Problems that make the region unhealthy.
     pub blocking: Vec<String>,
+    /// Problems that make the region unhealthy, but whose cause may be on another node.
+    pub stalls: Vec<String>,
     /// Problems that make the region degraded.
     pub degrading: Vec<String>,
     /// Time since the last event that degraded the region, or 0 if a problem is ongoing. For a
@@ -32,6 +34,8 @@ pub struct Signals {
     clock: Signal,
     quorum: Signal,
     leaderless: Signal,
+    lease: Signal,
+    object_disk: Signal,
     /// Whether each peer is unreachable, in input order.
     unreachable: Vec<bool>,
 }
@@ -49,6 +53,7 @@ impl Signals {
         self.update_reachability(thresholds, &inputs.peers);
         let mut findings = Findings {
             blocking: inputs.blockers.clone(),
+            stalls: inputs.stalls.clone(),
             ..Findings::default()
         };
         // `>=`: requests start timing out at the threshold.
@@ -59,7 +64,30 @@ impl Signals {
                 inputs.commit.oldest_ms
             ));
         }
+        if self
+            .object_disk
+            .observe(now, inputs.is_object_disk_stalled, thresholds.grace_period_ms)
+        {
+            let reason = "uploads or downloads are waiting for the disk that stores object data";
+            findings.blocking.push(reason.to_owned());
+        }
         let mut ages_ms = Vec::new();
+        if self.lease.observe(now, inputs.is_lease_missing, ELECTION_MS_MAX) {
+            let reason = "this node cannot renew its leader leases";
+            // Other regions ship their changes only to leaseholders.
+            if inputs
+                .peers
+                .iter()
+                .any(|peer| peer.is_open() && peer.behind_changes > 0)
+            {
+                findings
+                    .stalls
+                    .push(format!("{reason}, so it receives no changes from other regions"));
+            } else {
+                findings.degrading.push(format!("{reason}, so reads are slow"));
+                ages_ms.push(0);
+            }
+        }
         self.check_links(inputs, &mut findings.degrading, &mut ages_ms);
         for problem in self.check_measurements(now, thresholds, inputs) {
             findings.degrading.push(problem);

@@ -14,6 +14,12 @@ pub struct HealthInputs {
     /// Descriptions of problems that keep this node from serving all requests: disk problems,
     /// stopped partitions and failing critical workers.
     pub blockers: Vec<String>,
+    /// Descriptions of requests that cannot complete on this node, possibly because of other nodes.
+    pub stalls: Vec<String>,
+    /// Whether this node leads a partition without holding its lease.
+    pub is_lease_missing: bool,
+    /// Whether an operation on an object disk has been in flight for too long.
+    pub is_object_disk_stalled: bool,
     /// Descriptions of problems that degrade the region, but that load shedding would not relieve,
     /// such as a failing scrubber.
     pub warnings: Vec<String>,

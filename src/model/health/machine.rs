@@ -41,6 +41,8 @@ pub struct HealthMachine {
     signals: Signals,
     /// Last time a problem that makes the region unhealthy was observed.
     blocked_at: Option<Tick>,
+    /// Like `blocked_at`, but excludes stalls, and is cleared after the stabilization period.
+    faulted_at: Option<Tick>,
     /// Last time a problem that degrades the region was observed, excluding warnings.
     degraded_at: Option<Tick>,
     /// Last time a warning was observed.
@@ -88,6 +90,7 @@ impl HealthMachine {
             has_joined: false,
             signals: Signals::default(),
             blocked_at: None,
+            faulted_at: None,
             degraded_at: None,
             warned_at: None,
             is_impaired: false,
@@ -109,6 +112,16 @@ impl HealthMachine {
     pub fn serving_state(&self) -> RegionState {
         match self.state {
             RegionState::Degraded if !self.is_impaired => RegionState::Healthy,
+            state => state,
+        }
+    }
+
+    /// Returns the state to report to the other nodes of the region. A stalled node reports
+    /// `degraded`, because a faulty leader never transfers leadership to an unhealthy node.
+    #[must_use]
+    pub fn state_for_peers(&self) -> RegionState {
+        match self.state {
+            RegionState::Unhealthy if self.faulted_at.is_none() => RegionState::Degraded,
             state => state,
         }
     }
@@ -147,6 +160,12 @@ impl HealthMachine {
     pub fn observe(&mut self, now: Tick, inputs: &HealthInputs) -> Option<Transition> {
         self.started_empty.get_or_insert(inputs.is_empty);
         let mut findings = self.signals.evaluate(now, &self.thresholds, inputs);
+        if !findings.blocking.is_empty() {
+            self.faulted_at = Some(now);
+        } else if self.is_stable(now, self.faulted_at) {
+            self.faulted_at = None;
+        }
+        findings.blocking.append(&mut findings.stalls);
         if !findings.blocking.is_empty() {
             self.blocked_at = Some(now);
         }

@@ -318,6 +318,9 @@ fn any_inputs() -> impl Strategy<Value = HealthInputs> {
                 ..CommitDelay::default()
             },
             warnings: Vec::new(),
+            stalls: Vec::new(),
+            is_lease_missing: false,
+            is_object_disk_stalled: false,
             missing: None,
             resync_progress: None,
             diverged: None,
@@ -405,5 +408,26 @@ fn warnings_degrade_the_region_but_only_other_problems_affect_requests() {
     ] {
         let states = (run.observe_for(ms, inputs), run.machine.serving_state());
         assert_eq!(states, (reported, serving), "at {} ms", run.now_ms);
+    }
+}
+
+#[test]
+fn stall_fails_the_probe_but_leaves_the_node_eligible_to_lead() {
+    let stalled = with(|inputs| inputs.stalls.push("reads are stalled".to_owned()));
+    let hung = with(|inputs| inputs.is_object_disk_stalled = true);
+    let slow = with(|inputs| inputs.is_lease_missing = true);
+    let mut behind = slow.clone();
+    behind.peers[0].behind_changes = 1;
+    for (inputs, state, reported) in [
+        (stalled, RegionState::Unhealthy, RegionState::Degraded),
+        (behind, RegionState::Unhealthy, RegionState::Degraded),
+        (slow, RegionState::Degraded, RegionState::Degraded),
+        (hung, RegionState::Unhealthy, RegionState::Unhealthy),
+    ] {
+        let mut machine = HealthMachine::new(HealthThresholds::default(), Tick::default());
+        machine.observe(Tick::default(), &inputs);
+        machine.observe(Tick::from_millis(10_000), &inputs);
+        assert_eq!(machine.state(), state);
+        assert_eq!(machine.state_for_peers(), reported);
     }
 }

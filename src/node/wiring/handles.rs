@@ -228,6 +228,7 @@ impl Handles {
         let hosted = Arc::clone(&engines);
         let checker = Arc::new(HealthChecker {
             identity,
+            chunks: Arc::clone(&chunks),
             clock: Arc::clone(&clock),
             database: database.clone(),
             peers: Arc::clone(&peers),

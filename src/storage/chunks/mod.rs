@@ -17,6 +17,7 @@ mod queue;
 mod reader;
 mod recovery;
 mod segment;
+mod stalls;
 mod writer;
 
 #[cfg(test)]
@@ -38,6 +39,7 @@ use tokio::sync::{Semaphore, oneshot};
 use self::put_clock::PutClock;
 use self::queue::{Put, Queue};
 use self::reader::Reader;
+use self::stalls::DiskOperations;
 use self::writer::Writer;
 use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::limits;
@@ -78,6 +80,7 @@ pub struct FileChunks {
     /// Remaining capacity of the write queue, in bytes.
     queue_capacity: Arc<Semaphore>,
     reads: Arc<Semaphore>,
+    operations: Arc<DiskOperations>,
     thread: Mutex<Option<JoinHandle<()>>>,
     exit: ThreadExit,
     clock: PutClock,
@@ -113,7 +116,9 @@ impl FileChunks {
         let opened = recovery::open(disks, store, cipher)?;
         let reader = Arc::new(Reader::new(opened.index));
         let (queue, pins) = (Arc::new(Queue::new()), Arc::<ChunkPins>::default());
+        let operations = Arc::<DiskOperations>::default();
         let mut writer = Writer {
+            operations: Arc::clone(&operations),
             reader: Arc::clone(&reader),
             pins: Arc::clone(&pins),
             queue: Arc::clone(&queue),
@@ -135,6 +140,7 @@ impl FileChunks {
             pins,
             queue_capacity: Arc::new(Semaphore::new(limits::CHUNK_QUEUE_BYTES_MAX)),
             reads: Arc::new(Semaphore::new(limits::CHUNK_READS_MAX)),
+            operations,
             thread: Mutex::new(Some(thread)),
             exit,
             clock,
@@ -402,7 +408,16 @@ impl ChunkStore for FileChunks {
     }
 
     async fn get(&self, id: ChunkId) -> Result<Option<Bytes>, ChunkError> {
-        self.read(move |reader| reader.read(&id)).await
+        let operations = Arc::clone(&self.operations);
+        self.read(move |reader| {
+            let _in_flight = operations.start();
+            reader.read(&id)
+        })
+        .await
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.operations.is_stalled(std::time::Instant::now())
     }
 
     async fn has(&self, ids: &[ChunkId]) -> Result<Vec<bool>, ChunkError> {

@@ -20,6 +20,7 @@ use super::queue::{Put, Queue, WorkItem};
 use super::reader::Reader;
 use super::recovery;
 use super::segment::{self, OpenSegment};
+use super::stalls::DiskOperations;
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::object::ChunkId;
@@ -40,6 +41,7 @@ pub(super) struct Writer {
     pub(super) reader: Arc<Reader>,
     pub(super) pins: Arc<ChunkPins>,
     pub(super) queue: Arc<Queue>,
+    pub(super) operations: Arc<DiskOperations>,
     pub(super) clock: PutClock,
     /// The segment being appended to. `None` until the first append.
     pub(super) segment: Option<OpenSegment>,
@@ -75,7 +77,9 @@ impl Writer {
             self.segment = None;
             self.scanned.clear();
         }
+        let operations = Arc::clone(&self.operations);
         while let Some(work) = self.queue.wait() {
+            let _in_flight = operations.start();
             match work {
                 WorkItem::Task(task) => task(self),
                 WorkItem::Puts(puts) => self.put(puts),

@@ -232,7 +232,10 @@ impl EventStream {
                     return Err(Problem::unavailable("this node is stopping or reloading: resume from the last cursor"));
                 }
                 () = self.feed.changed() => {}
-                () = sleep_until(self.checkpoint_due) => continue,
+                () = sleep_until(self.checkpoint_due) => {
+                    self.feed.check_progress()?;
+                    continue;
+                }
             }
             let chunk = Box::pin(self.read()).await?;
             if !chunk.is_empty() {

@@ -106,7 +106,11 @@ pub(crate) async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut Req
             let (mut request, mut conditions) = request::read(api, http, body, &admission).await?;
             let wants_siblings = http.query.flag("siblings")?;
             let write_only = WriteOnly::restrict(api, http, &mut request)?;
-            let response = api.executor.execute(&request, &admission).await;
+            let session = request::start_session(api, http, &mut request, &admission).await;
+            let mut response = api.executor.execute(&request, &admission).await;
+            if let Some(session) = session {
+                session.finish(&mut response);
+            }
             if let Some(level) = response.level {
                 // Cannot fail, because the level is set only once per request.
                 let _ = http.level.set(level);

@@ -13,6 +13,7 @@ use crate::api::v1::data::idempotency::request_idempotency;
 use crate::api::v1::data::operation_input::{OperationInput, expiration};
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::{batch, read_body};
+use crate::coordinator::session_requests::SessionRequest;
 use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::record::{RecordId, RecordType, RowId};
@@ -57,6 +58,24 @@ pub(super) async fn read(
         ..http.request(api, namespace.clone(), action)?
     };
     Ok((request, data_headers.conditions))
+}
+
+/// Prepares the request's session for execution.
+///
+/// The client libraries receive no footprints. They track tokens per key, and would send a separate
+/// token for each partition with every listing.
+pub(super) async fn start_session<'a>(
+    api: &'a DataApi,
+    http: &HttpRequest<'_>,
+    request: &mut Request,
+    admission: &Admission,
+) -> Option<SessionRequest<'a>> {
+    let agent = http.headers.get("user-agent").map(|agent| agent.as_bytes());
+    if agent.is_some_and(|agent| agent.starts_with(b"atoll-rust/") || agent.starts_with(b"atoll-python")) {
+        request.session.take_footprint();
+        return None;
+    }
+    SessionRequest::start(&api.executor, request, admission).await
 }
 
 /// Returns the row addressed by the path, or `None` for key listings and batches.

@@ -19,6 +19,7 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::{Code, HttpResult, Problem};
 use crate::api::state::DataApi;
 use crate::api::v1::data::data_headers::DataHeaders;
+use crate::api::v1::data::request::start_session;
 use crate::api::v1::data::response::{time_text, token_header};
 use crate::api::v1::data::search_syntax;
 use crate::api::{errors, responses};
@@ -113,7 +114,12 @@ async fn handle(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let (started, timeout, mut headers) = (Instant::now(), request.timeout, HeaderMap::new());
     let mut session = request.session.clone();
     let region = loop {
-        let response = api.executor.execute(&request, &http.admission()).await;
+        let mut attempt = request.clone();
+        let tracked = start_session(api, http, &mut attempt, &http.admission()).await;
+        let mut response = api.executor.execute(&attempt, &http.admission()).await;
+        if let Some(tracked) = tracked {
+            tracked.finish(&mut response);
+        }
         let output = response.result?;
         let QueryResult::Search(page) = output.value else {
             return Err(errors::unexpected_result());

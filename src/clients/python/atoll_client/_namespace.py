@@ -205,6 +205,9 @@ class AsyncNamespace:
                 if not (error.is_temporary or (isinstance(error, Rejected) and error.status == 401)):
                     raise
                 endpoint.report(error)
+                # A stalled node may still accept a new feed.
+                if isinstance(error, Rejected) and error.code == "unavailable":
+                    endpoint.is_healthy = False
             await executor.io.sleep(backoff(reconnects))
             reconnects += 1
 

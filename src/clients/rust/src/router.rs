@@ -187,6 +187,11 @@ impl Router {
         Some((index, region))
     }
 
+    /// Avoids an endpoint until it passes a probe.
+    pub(crate) fn avoid(&self, index: usize) {
+        self.state.lock().endpoints[index].is_healthy = false;
+    }
+
     /// Avoids an endpoint that did not respond until it passes a probe, and resolves the name of a
     /// failing endpoint again.
     pub(crate) fn report(&self, index: usize, error: &ClientError) {

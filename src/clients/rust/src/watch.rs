@@ -126,6 +126,10 @@ impl Watch {
                 // A feed ends when its token expires. Reconnecting obtains a new token.
                 Err(error) if error.is_temporary() || error.code() == Some("unauthenticated") => {
                     self.namespace.client.router.report(index, &error);
+                    // A stalled node may still accept a new feed.
+                    if error.code() == Some("unavailable") {
+                        self.namespace.client.router.avoid(index);
+                    }
                 }
                 Err(error) => return Err(error),
             }

@@ -1,0 +1,69 @@
+//! Detects stalls by reading from every Raft group, as a client would (decision 0107).
+//!
+//! Heartbeats can arrive although reads cannot complete: an election may never finish, the leader
+//! may be unreachable from only this node, or the local replica may have stopped applying entries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use crate::health::monitor::HealthMonitor;
+use crate::region::read_index::ReadIndex;
+use crate::supervision::{Activity, Failure};
+
+/// Duration of a read at which the node is stalled: twice the default request timeout.
+const STALL_SECONDS: u32 = 10;
+/// Time within which a read must complete to end a stall. Lower than [`STALL_SECONDS`], so that a
+/// slow node does not flap.
+const RECOVERY_SECONDS: u32 = 5;
+
+/// Reports to the health monitor whether linearizable reads complete on this node.
+pub(super) struct ProgressProbe {
+    pub(super) reads: Arc<ReadIndex>,
+    pub(super) health: Arc<HealthMonitor>,
+}
+
+impl ProgressProbe {
+    pub(super) async fn probe(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        let mut reads = Vec::new();
+        for group in self.reads.groups.layout().groups() {
+            reads.push(self.reads.catch_up_with_leader(group.first));
+        }
+        // A read fails only after a lost quorum or a removal, which have their own health checks.
+        match seconds_to_complete(join_all(reads)).await {
+            None => self.health.set_reads_stalled(true),
+            Some(seconds) if seconds <= RECOVERY_SECONDS => self.health.set_reads_stalled(false),
+            Some(_) => {}
+        }
+        Ok(())
+    }
+}
+
+/// Returns the duration of `work`, rounded up, or `None` after [`STALL_SECONDS`]. A pause of the
+/// whole process counts as one second.
+async fn seconds_to_complete(work: impl Future) -> Option<u32> {
+    let mut work = std::pin::pin!(work);
+    for seconds in 1..=STALL_SECONDS {
+        if timeout(Duration::from_secs(1), work.as_mut()).await.is_ok() {
+            return Some(seconds);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{advance, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn process_pause_is_not_a_stall() {
+        let read = || seconds_to_complete(sleep(Duration::from_millis(60_500)));
+        assert_eq!(read().await, None);
+        let (seconds, ()) = tokio::join!(read(), advance(Duration::from_secs(60)));
+        assert_eq!(seconds, Some(2));
+    }
+}

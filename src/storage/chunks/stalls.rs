@@ -1,0 +1,63 @@
+//! Detects disk operations that do not return.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// Duration at which an operation counts as stalled. Excludes queueing, so load alone does not cause
+/// a stall.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The start times of the in-flight operations. Each operation occupies a thread, so there are few.
+#[derive(Default)]
+pub(super) struct DiskOperations(Mutex<Vec<Instant>>);
+
+/// Marks an operation as in flight until it is dropped.
+pub(super) struct InFlight<'a> {
+    operations: &'a DiskOperations,
+    started_at: Instant,
+}
+
+impl DiskOperations {
+    pub(super) fn start(&self) -> InFlight<'_> {
+        let started_at = Instant::now();
+        self.0.lock().push(started_at);
+        InFlight {
+            operations: self,
+            started_at,
+        }
+    }
+
+    pub(super) fn is_stalled(&self, now: Instant) -> bool {
+        self.0
+            .lock()
+            .iter()
+            .any(|started_at| *started_at + STALL_TIMEOUT <= now)
+    }
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        let mut started = self.operations.0.lock();
+        if let Some(index) = started.iter().position(|at| *at == self.started_at) {
+            started.swap_remove(index);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn completed_operations_do_not_hide_a_hung_operation() {
+        let operations = DiskOperations::default();
+        let hung = operations.start();
+        let later = hung.started_at + STALL_TIMEOUT;
+        drop(operations.start());
+        assert!(!operations.is_stalled(hung.started_at));
+        assert!(operations.is_stalled(later));
+        drop(hung);
+        assert!(!operations.is_stalled(later));
+    }
+}

@@ -80,10 +80,6 @@ impl Client<'_> {
         let (condition, header) = match last_seen {
             _ if !is_conditional => (Condition::Always, None),
             None => (Condition::Equals(None), Some(("if-none-match", "*".to_owned()))),
-            Some((expected, etag)) if is_delete && self.workload.is_bucket() => (
-                Condition::EqualsOrAbsent(Some(expected)),
-                Some(("if-match", etag)),
-            ),
             Some((expected, etag)) => (Condition::Equals(Some(expected)), Some(("if-match", etag))),
         };
         Write {

@@ -10,8 +10,6 @@ pub(crate) enum Condition {
     Always,
     /// `If-Match`, or `If-None-Match: *` for an absent key.
     Equals(Value),
-    /// `If-Match` on an S3 delete, which also succeeds if the object is absent.
-    EqualsOrAbsent(Value),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

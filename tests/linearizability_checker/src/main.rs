@@ -71,7 +71,6 @@ impl Model for Register {
                 let is_met = match condition {
                     Condition::Always => true,
                     Condition::Equals(expected) => expected == *state,
-                    Condition::EqualsOrAbsent(expected) => expected == *state || state.is_none(),
                 };
                 if is_met {
                     (outcome != Outcome::ConditionFailed, value)

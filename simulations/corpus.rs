@@ -55,7 +55,8 @@ const MULTI_NODE_MUTATIONS: [Mutation; 14] = [
 ];
 
 /// Bugs that show only when disks are restored from snapshots.
-const ROLLBACK_MUTATIONS: [Mutation; 3] = [
+const ROLLBACK_MUTATIONS: [Mutation; 4] = [
+    Mutation::SkipRollbackCheck,
     Mutation::SkipRecovery,
     Mutation::IgnoreDivergence,
     Mutation::TrustDiskWithoutPeers,
@@ -123,6 +124,10 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
     };
     match bug {
         Mutation::CheckHomeLocally | Mutation::HandOverWithoutDrain => move_homes(&mut mix),
+        Mutation::SkipWriteQuorum => {
+            mix.workload.keys = 2;
+            mix.workload.majority_percent = 100;
+        }
         Mutation::TokenFromTable => read_and_roam(&mut mix),
         // Rows are only merged by a resync, which requires truncated logs.
         Mutation::JoinRemoved | Mutation::JoinUnseen | Mutation::VectorBeforeRows => {

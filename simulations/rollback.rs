@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
+use atoll::model::ids::{Namespace, RegionId};
 use atoll::ports::store::{Family, WriteSet};
 use atoll::wire::keys::row::RowKey;
 use axum::body::Body;
@@ -21,13 +21,17 @@ use crate::evidence::{Evidence, Moment, Settled, Violation};
 use crate::lost_quorum::Disaster;
 use crate::mix::{DEFAULT_REPLICAS, Faults, Mix};
 use crate::nodes::NodeOperator;
-use crate::run::RESPONSE_TIMEOUT;
+use crate::run::{RESPONSE_TIMEOUT, configure_in};
 use crate::splits::faults::has_split;
+use crate::workload::configure;
+use crate::world::recorder::Recorder;
 use crate::world::site::Site;
 use crate::world::{CallResult, Gateway, World, time};
 
 const NAMESPACE: &str = "rollback";
 const CLIENTS: u64 = 6;
+/// Time after a restore for which a client sends `strong` reads. Usually outlasts the faults.
+const STRONG_READS_DURATION: Duration = Duration::from_secs(14);
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Region size, number of restored nodes, and the situation that a run of this shape reports.
@@ -173,6 +177,28 @@ pub async fn write_registers(
     }
 }
 
+/// Checks that the home region never reports a key as absent while an intact node has it. A lock
+/// with that key would be granted twice.
+async fn read_strongly(gateway: Gateway, recorder: Recorder, home: RegionId, keys: BTreeSet<String>) {
+    let until = time::now() + STRONG_READS_DURATION;
+    for key in keys.iter().cycle() {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        if time::now() >= until {
+            return;
+        }
+        let request = Request::get(format!("/v1/data/{NAMESPACE}/registers/{key}"))
+            .header("atoll-consistency", "strong")
+            .header("atoll-timeout-ms", "1500")
+            .body(Body::empty())
+            .expect("the key needs no escaping");
+        let call = gateway.call(home, request, Duration::from_millis(5), CLIENT_TIMEOUT);
+        if matches!(call.await, CallResult::Responded(response) if response.status().as_u16() == 404) {
+            let detail = format!("a strong read did not find {key}, which an intact node had");
+            return recorder.report_violation("linearizability", detail);
+        }
+    }
+}
+
 pub fn run_for(world: &mut World, duration: Duration) {
     let until = world.now() + duration;
     while world.now() < until {
@@ -266,6 +292,8 @@ impl Rollback {
         restored.rotate_left(first);
         restored.truncate(count);
 
+        let namespace: Namespace = NAMESPACE.parse().expect("a valid name");
+        configure_in(world, region, || configure(&namespace, "lww", Some(region), None));
         let images = self.take_snapshots(world, dice, &restored);
         if mix.churn.is_some() {
             run_until_split(world, nodes, &restored);
@@ -288,6 +316,9 @@ impl Rollback {
                 world.boot(*site);
             }
         }
+        let keys = &outcome.rolled_back & &outcome.on_intact_nodes;
+        let reader = read_strongly(world.gateway(), world.recorder().clone(), region, keys);
+        world.spawn_client(reader);
         outcome
     }
 

@@ -9,7 +9,6 @@ use std::time::Duration;
 use atoll::model::ids::{Namespace, PartitionId, RegionId};
 use atoll::model::limits;
 use atoll::model::mutation::{self, Mutation};
-use atoll::node::Handles;
 use atoll::supervision::INJECTED_PANIC;
 use atoll::wire::namespace::HOME_WRITES;
 use axum::body::Body;
@@ -295,15 +294,6 @@ fn bootstrap(mix: &Mix, world: &mut World) {
     if let Err(detail) = check(world) {
         world.recorder().report_violation("start", detail);
     }
-    // A region forwards requests to its peers until it has confirmed that it needs no resync.
-    wait_until(world, |world| {
-        let holds_all = |handles: &Handles| {
-            let mut partitions = handles.partitions.ids();
-            !handles.groups.is_single_node() || partitions.all(|partition| handles.groups.holds(partition))
-        };
-        let members = world.members_serving();
-        members.is_ok_and(|members| members.iter().all(|(_, handles)| holds_all(handles)))
-    });
     let siblings: Namespace = SIBLINGS_NAMESPACE.parse().expect("a valid name");
     let homed: Namespace = HOME_NAMESPACE.parse().expect("a valid name");
     let first = world.regions()[0];
@@ -313,17 +303,6 @@ fn bootstrap(mix: &Mix, world: &mut World) {
     }
     let mode = mix.workload.home_writes.then_some(HOME_WRITES);
     configure_in(world, first, || configure(&homed, "lww", Some(first), mode));
-    if mix.workload.home_writes {
-        // A region that has not received the setting yet would execute these writes locally.
-        wait_until(world, |world| {
-            let writes_at_home = |site| {
-                let handles = world.handles(site)?;
-                Some(handles.namespaces.get(&homed).writes_at_home)
-            };
-            let mut sites = world.sites().into_iter();
-            sites.all(|site| writes_at_home(site) == Some(true))
-        });
-    }
 }
 
 /// Sends a configuration request to `region`, retrying if it conflicts with a change from another

@@ -2,13 +2,15 @@
 //! write acknowledged in any region before the read started. No read is staler than its
 //! `Atoll-Staleness-Ms` header, measured against writes acknowledged in any region.
 //!
+//! A `global_quorum` write is ordered after the same writes, unless it adds to a counter.
+//!
 //! To avoid false positives, each read is assigned its latest matching log position. This checker
 //! requires logs.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::evidence::{Guarantee, Moment, Operation};
+use crate::evidence::{Action, Guarantee, Moment, Operation};
 
 use super::report::{OperationName, Report, change_name};
 use super::study::{ChangeNumber, Effect, RecordNumber, Study, Window};
@@ -24,11 +26,47 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
             record_writes.push((operation, ended, change));
         }
     }
-    for (operation, _, window) in study.operations() {
-        if let Some(window) = window.filter(|_| !operation.action.is_write())
+    for (operation, effect, window) in study.operations() {
+        if let Some(window) = window
             && let Some(record_writes) = written.get(&window.record)
         {
-            check_read(study, operation, window, record_writes, report);
+            if operation.action.is_write() {
+                check_write(study, (operation, effect), window, record_writes, report);
+            } else {
+                check_read(study, operation, window, record_writes, report);
+            }
+        }
+    }
+}
+
+fn check_write(
+    study: &Study<'_>,
+    (write, effect): (&Operation, Effect),
+    window: &Window,
+    written: &[Written<'_>],
+    report: &mut Report,
+) {
+    if write.guarantee != Guarantee::Majority || matches!(write.action, Action::Add { .. }) {
+        return;
+    }
+    let journal = &study.journal;
+    let position = match effect {
+        Effect::Change(change) => journal.log_position(write.region, change),
+        Effect::NoOp => Some(window.upper),
+        Effect::Unreported | Effect::Missing => None,
+    };
+    let Some(position) = position else {
+        return;
+    };
+    for (earlier, ended, change) in written {
+        let is_required = earlier.guarantee == Guarantee::Majority && *ended < write.started;
+        let applied_at = journal.log_position(write.region, *change);
+        if is_required && applied_at.is_none_or(|applied_at| applied_at > position) {
+            report.add(format!(
+                "{} at global_quorum did not observe {}, previously acknowledged at global_quorum",
+                OperationName(write),
+                change_name(journal, *change)
+            ));
         }
     }
 }

@@ -31,7 +31,7 @@
 //!   follow reads, per session and partition. Cannot determine which of several adds made a member
 //!   visible. Without logs, checks versions and unremoved members and fields, and skips reads of
 //!   deleted registers.
-//! - `freshness` (g): `global_quorum` reads reflect earlier `global_quorum` writes, and no read is
+//! - `freshness` (g): `global_quorum` requests observe earlier writes at that level, and no read is
 //!   staler than its `Atoll-Staleness-Ms`. Requires logs. Only detects staleness evident from a
 //!   single read.
 //! - `linearizability` (h): reads, writes, preconditions and rejections match the region's log

@@ -25,6 +25,7 @@ use atoll::ports::store::Committer;
 use atoll::storage::{ExpectedIdentity, Identity, MemoryShards, bump_incarnation, check_or_create};
 use atoll::supervision::Supervisor;
 use atoll::telemetry::tracer::TraceOptions;
+use atoll::topology::continuity::Continuity;
 use axum::body::Body;
 use axum::http::{Request, Response};
 use futures_util::future::BoxFuture;
@@ -99,6 +100,7 @@ impl Service<Request<Body>> for Frontend {
 
 /// A node's components, and the fence that blocks their disk writes once they are replaced.
 struct Components {
+    continuity: Arc<Continuity>,
     assembly: Assembly,
     fence: Arc<Fence>,
 }
@@ -220,7 +222,9 @@ impl Boot {
             status.cluster = cluster;
             status.reloads += 1;
         }
-        let components = self.assemble(committer, supervisor).await?;
+        let components = self
+            .assemble(committer, supervisor, components.continuity)
+            .await?;
         self.machine.fabric.recorder.reached("configuration reloaded");
         Ok(components)
     }
@@ -230,13 +234,18 @@ impl Boot {
         committer: &Arc<SimCommitter>,
         supervisor: &Arc<Supervisor>,
     ) -> Result<Components, String> {
+        let continuity = match atoll::storage::read(self.machine.disk.as_ref(), Path::new("simulated")) {
+            Ok(None) => Continuity::new_store(),
+            _ if self.machine.has_torn_tail => Continuity::torn_log(),
+            _ => Continuity::default(),
+        };
         if self.machine.has_torn_tail {
             self.identity()?;
             let (disk, now) = (self.machine.disk.as_ref(), self.clock().now());
             bump_incarnation(disk, Path::new("simulated"), now, None).map_err(|error| error.to_string())?;
         }
         tokio::spawn(Arc::clone(committer).run());
-        self.assemble(committer, supervisor).await
+        self.assemble(committer, supervisor, Arc::new(continuity)).await
     }
 
     fn clock(&self) -> ProcessClock {
@@ -269,6 +278,7 @@ impl Boot {
         &self,
         committer: &Arc<SimCommitter>,
         supervisor: &Arc<Supervisor>,
+        continuity: Arc<Continuity>,
     ) -> Result<Components, String> {
         let (identity, cluster) = (self.identity()?, self.cluster());
         let committer: Arc<dyn Committer> = Arc::<SimCommitter>::clone(committer);
@@ -293,6 +303,7 @@ impl Boot {
             scratch: std::env::temp_dir(),
             fingerprint: atoll::storage::Fingerprint::default(),
             is_replica_id_confirmed: false,
+            continuity: Arc::clone(&continuity),
             new_incarnation: false,
             tracing: TraceOptions::default(),
             access: AccessRules::default(),
@@ -312,7 +323,11 @@ impl Boot {
         };
         let assembly = Assembly::start(&cluster, &identity, ports, surface).await;
         let assembly = assembly.map_err(|error| error.to_string())?;
-        Ok(Components { assembly, fence })
+        Ok(Components {
+            continuity,
+            assembly,
+            fence,
+        })
     }
 }
 

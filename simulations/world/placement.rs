@@ -12,6 +12,7 @@ use atoll::node::{EngineStorage, NodeHooks, PlacementStorage, StartError};
 use atoll::ports::clock::Clock;
 use atoll::storage::{ExpectedIdentity, MemoryShards, bump_incarnation, check_or_create};
 use atoll::supervision::Supervisor;
+use atoll::topology::continuity::Continuity;
 use parking_lot::Mutex;
 
 use super::chunks::SimChunks;
@@ -89,6 +90,10 @@ impl PlacementStorage for Mounted {
             partitions: config.partitions,
             now: self.clock.now(),
         };
+        let continuity = match atoll::storage::read(disk.as_ref(), path)? {
+            Some(_) => Continuity::default(),
+            None => Continuity::new_store(),
+        };
         let mut identity = check_or_create(disk.as_ref(), path, &expected)?;
         if has_torn_tail.swap(false, Ordering::Relaxed) {
             identity = bump_incarnation(disk.as_ref(), path, expected.now, None)?;
@@ -101,6 +106,7 @@ impl PlacementStorage for Mounted {
             chunks: Arc::new(SimChunks::open(disk, Arc::clone(&self.clock))),
             shards: Arc::<MemoryShards>::clone(&disk.shards),
             scratch: std::env::temp_dir(),
+            continuity: Arc::new(continuity),
             is_replica_id_confirmed: Arc::default(),
             new_incarnation: false,
         })

@@ -38,6 +38,12 @@ pub enum NotHome {
         "home region {0} has restarted and is recovering its latest writes from the other regions; retry the request"
     )]
     Recovering(RegionId),
+    /// This region is the home, but has not ruled out a rollback since it restarted.
+    #[error(
+        "home region {0} has restarted, and an unreachable node or region may have writes that it has \
+         lost: try again, or run `atoll status` in {0} for the remedy"
+    )]
+    Unverified(RegionId),
 }
 
 impl NotHome {
@@ -127,6 +133,32 @@ impl Homes {
             return Ok(());
         }
         Err(NotHome::missing_writes(home, takeover.from))
+    }
+
+    /// Checks that no partition in `scope` can be missing writes of an earlier incarnation. A new
+    /// leader can start an incarnation, so repeat the check once the request's leader is confirmed.
+    pub(crate) fn check_verified(&self, scope: PartitionScope) -> Result<(), NotHome> {
+        let mut partitions = scope
+            .partitions(self.identity.partitions)
+            .chain([SYSTEM_PARTITION]);
+        let is_unverified = partitions.any(|id| self.local_replica.unverified_incarnation(id).is_some());
+        if is_unverified && !mutation::is_on(Mutation::SkipRollbackCheck) {
+            return Err(NotHome::Unverified(self.identity.region));
+        }
+        Ok(())
+    }
+
+    /// Repeats [`Self::check_verified`] until it succeeds, for at most `limit`.
+    pub(crate) async fn wait_until_verified(
+        &self,
+        scope: PartitionScope,
+        limit: Duration,
+    ) -> Result<(), NotHome> {
+        let started_at = tokio::time::Instant::now();
+        while self.check_verified(scope).is_err() && started_at.elapsed() < limit {
+            tokio::time::sleep(DRAIN_POLL).await;
+        }
+        self.check_verified(scope)
     }
 
     /// Registers an in-flight request until the returned guard is dropped.

@@ -77,6 +77,13 @@ Example:
   atoll region readmit eu-west --output lost.jsonl --endpoint http://127.0.0.1:8201"
     )]
     Readmit(ReadmitArgs),
+    /// Serve strong requests after a restart, without waiting for unreachable nodes and regions
+    #[command(after_help = "Send this command to any node of the restarted region.")]
+    ResumeHomes {
+        /// Confirm that no disk was restored or lost data; otherwise a lock can be granted twice
+        #[arg(long, required = true)]
+        force: bool,
+    },
 }
 
 /// Arguments that describe a region that joins the cluster.
@@ -134,6 +141,11 @@ pub(crate) async fn run(command: RegionCommand, context: &mut Context) -> Result
     let client = context.connection.client()?;
     match command {
         RegionCommand::List => {}
+        RegionCommand::ResumeHomes { force: _confirmed } => {
+            client.resume_homes().await?;
+            note("The region serves strong requests again.");
+            return Ok(Outcome::Success);
+        }
         RegionCommand::Promote { region, force } => {
             client
                 .set_role(region, "promote", &[("force", force.to_string())])

@@ -18,6 +18,7 @@ use crate::coordinator::sessions::Sessions;
 use crate::coordinator::staleness::Staleness;
 use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::RegionId;
+use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
@@ -34,6 +35,9 @@ const FALLBACK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum wait for a region that can execute a write. Allows for a leader election.
 const WRITABLE_REGION_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Time that a `global_quorum` write reserves for its local commit if no majority responds.
+const LOCAL_COMMIT_TIME: Duration = Duration::from_millis(500);
+
 /// The routing decision for a request.
 pub(super) enum RoutingDecision<'a> {
     /// Execute on this node.
@@ -48,8 +52,8 @@ pub(super) enum RoutingDecision<'a> {
 pub(super) enum Target {
     /// Another region.
     Region(RegionRoute),
-    /// The only region that may execute the request: either the namespace's home region or the
-    /// region that owns a multipart upload.
+    /// A region that executes the request in order with this region's other requests, such as the
+    /// namespace's home region or the region that owns a multipart upload.
     Authority(RegionRoute),
     /// A primary, for a write that a client sent to this secondary.
     Primary(RegionId),
@@ -146,10 +150,8 @@ impl Guarantees {
             let mut guard = Guard::new(self, execution, home, replica_generation);
             match guard.wait().await {
                 Ok(None) if !request.is_write() => return Ok(RoutingDecision::Local(guard)),
-                Ok(None) => return guard.route_to_leader(),
-                Ok(Some(region)) => {
-                    return to_region(RegionRoute::new(region, "which has the session's changes"));
-                }
+                Ok(None) => return guard.route_to_leader().await,
+                Ok(Some(region)) => return Ok(RoutingDecision::Forward(session_fallback(request, region))),
                 Err(_) if guard.has_lost_replica()? => sleep(POLL_INTERVAL).await,
                 Err(error) => return Err(error),
             }
@@ -189,6 +191,9 @@ impl Guarantees {
     ///
     /// Until the resync completes, this region may be missing existing records. It could wrongly
     /// report a record as absent, or treat an overwrite as the record's first write.
+    ///
+    /// Only reads without an ordering guarantee are forwarded. The resync can deliver an older state
+    /// than a forwarded request has written or observed, and a later delete would miss that data.
     async fn wait_for_resync(&self, execution: &Execution<'_>) -> Result<Option<RegionId>, RegionError> {
         let scope = match execution.request.action {
             // Moving the home region involves the data in all partitions.
@@ -202,27 +207,34 @@ impl Guarantees {
             let Some(ResyncPending { fallback, reason }) = self.replicas.pending_resync(scope) else {
                 return Ok(None);
             };
-            let remaining = execution.remaining();
-            // A partition cannot pin an idempotency key before its resync. If such a write were
-            // forwarded, a retry after the resync would be applied again.
             let request = execution.request;
-            let needs_pin = matches!(&request.action, Action::Write(write) if write.needs_deduplication());
-            let is_stuck = request.origin.region.is_some() || (needs_pin && !may_wait_for_region(execution));
-            if remaining.is_zero() || (is_stuck && fallback.is_some()) {
+            let may_forward = request.is_read()
+                && (execution.level == Some(Consistency::Eventual) || !request.accesses_records());
+            if may_forward && fallback.is_some() && request.origin.region.is_none() {
+                return Ok(fallback);
+            }
+            // If another region has the data, leave the client time to use that region.
+            let remaining = execution.remaining();
+            let should_redirect = fallback.is_some() && (may_forward || remaining < request.timeout / 2);
+            if remaining.is_zero() || should_redirect {
                 let region = self.identity.region;
                 return Err(RegionError::unavailable(format!(
                     "{region} cannot serve requests yet and nothing was changed: {reason}; try \
                      another region"
                 )));
             }
-            if let Some(source) = fallback.filter(|_| !needs_pin) {
-                let peers = &self.regions.peers;
-                let partition = request.is_write().then(|| scope.single_partition());
-                let primary = partition.and_then(|partition| peers.available_primary(source, partition));
-                return Ok(primary.or(fallback));
-            }
             sleep(POLL_INTERVAL.min(remaining)).await;
         }
+    }
+}
+
+/// Returns the target for a request whose session has changes from `region` that are missing here.
+fn session_fallback(request: &Request, region: RegionId) -> Target {
+    let route = RegionRoute::new(region, "which has the session's changes");
+    if request.is_write() {
+        Target::Authority(route)
+    } else {
+        Target::Region(route)
     }
 }
 
@@ -251,6 +263,8 @@ pub(super) struct Guard<'a> {
     replica_generation: u64,
     /// Upper bound on the staleness of the read, and the time at which it was measured.
     staleness: Option<(Duration, Instant)>,
+    /// Whether the write may be concurrent with earlier writes, and must not be acknowledged.
+    has_missed_majority: bool,
 }
 
 impl<'a> Guard<'a> {
@@ -266,15 +280,20 @@ impl<'a> Guard<'a> {
             home,
             replica_generation,
             staleness: None,
+            has_missed_majority: false,
         }
     }
 
-    /// Routes a write to its partition leader. This node has already waited for the write's
-    /// consistency requirements, so the leader can execute the write immediately.
-    fn route_to_leader(self) -> Result<RoutingDecision<'a>, RegionError> {
+    /// Routes a write to its partition leader. This node has already waited for the session's
+    /// changes, but only the leader queries other regions.
+    async fn route_to_leader(mut self) -> Result<RoutingDecision<'a>, RegionError> {
         let partition = self.execution.scope.single_partition();
         let leader = self.guarantees.groups.leader(partition);
         if leader == Some(self.guarantees.identity.node) {
+            let quorum = &self.guarantees.global_quorum;
+            if quorum.needs_majority(self.execution.request, self.execution.level) {
+                Box::pin(self.order_after_majority()).await?;
+            }
             Ok(RoutingDecision::Local(self))
         } else if self.execution.request.origin.node.is_some() {
             Err(RegionError::NotLeader { leader })
@@ -313,16 +332,9 @@ impl<'a> Guard<'a> {
                 guarantees.sessions.observe(&request.session);
             }
         }
-        if let Action::Write(transaction) = &request.action {
+        if request.is_write() {
             if guarantees.local_replica.delays_writes(scope.single_partition()) {
                 Box::pin(self.wait_for_recovery()).await?;
-            }
-            // The condition must see every write that was acknowledged at `global_quorum`, and a
-            // removal must see every lock that a previous home region acknowledged.
-            if (transaction.is_conditional() || guarantees.namespaces.is_lock_decision(request))
-                && guarantees.global_quorum.needs_majority(request, execution.level)
-            {
-                self.catch_up_with_majority().await?;
             }
             return Ok(None);
         }
@@ -352,6 +364,39 @@ impl<'a> Guard<'a> {
         let reason = "this node has just started and did not catch up with other regions";
         let recovered = timeout_at(execution.deadline, recovered).await;
         recovered.map_err(|_| execution.timeout_error(reason))
+    }
+
+    /// Applies the writes that a majority has acknowledged, so that this write replaces them and its
+    /// precondition observes them (decision 0106).
+    async fn order_after_majority(&mut self) -> Result<(), RegionError> {
+        let execution = self.execution;
+        let request = execution.request;
+        let Action::Write(transaction) = &request.action else {
+            return Ok(());
+        };
+        if transaction.is_conditional() || self.guarantees.namespaces.is_lock_decision(request) {
+            return self.catch_up_with_majority().await;
+        }
+        if request.is_pin() || !transaction.replaces_values() || mutation::is_on(Mutation::SkipWriteQuorum) {
+            return Ok(());
+        }
+        if transaction.idempotency.is_some() {
+            // A retry would acknowledge the stored outcome, so the write must not run out of order.
+            // An earlier attempt may have committed.
+            let caught_up = self.catch_up_with_majority().await;
+            return caught_up.map_err(|_| RegionError::TimedOut {
+                reason: format!(
+                    "a majority of regions did not respond within {} ms: retry with the same \
+                     idempotency key",
+                    request.timeout.as_millis()
+                ),
+                committed: Committed::Unknown,
+            });
+        }
+        let until = execution.deadline - LOCAL_COMMIT_TIME.min(execution.remaining() / 3);
+        let caught_up = timeout_at(until, self.catch_up_with_majority()).await;
+        self.has_missed_majority = !matches!(caught_up, Ok(Ok(())));
+        Ok(())
     }
 
     async fn catch_up_with_majority(&self) -> Result<(), RegionError> {
@@ -474,8 +519,8 @@ impl<'a> Guard<'a> {
         session.merge(&request.session);
         if let QueryResult::Written(written) = &result {
             if written.outcome.is_ok() && quorum.needs_majority(request, execution.level) {
-                let replicating = Box::pin(quorum.wait_for_majority(scope));
-                if timeout_at(execution.deadline, replicating).await.is_err() {
+                let replicating = Box::pin(quorum.wait_for_majority(scope, written));
+                if self.has_missed_majority || timeout_at(execution.deadline, replicating).await.is_err() {
                     return Err(RegionError::TimedOut {
                         reason: format!(
                             "the write is durable in this region and will be replicated to all \
@@ -491,7 +536,7 @@ impl<'a> Guard<'a> {
             }
         } else if let Some(home @ HomeClaim::Versioned(_)) = &self.home {
             let claims = &self.guarantees.home_claims;
-            let confirming = Box::pin(claims.is_still_home(&request.namespace, home));
+            let confirming = Box::pin(claims.is_still_home(execution, home));
             let confirmed = timeout_at(execution.deadline, confirming).await;
             let timed_out =
                 |_| execution.timeout_error("this region could not confirm that it is still the home region");

@@ -1,5 +1,5 @@
 //! The `global_quorum` consistency level. A write waits until a majority of regions has applied it,
-//! and a read first catches up with a majority (decision 0015).
+//! and reads and overwrites first catch up with a majority (decisions 0015 and 0106).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use futures_util::stream::FuturesUnordered;
 
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::replicas::SHIPMENT_TIMEOUT;
+use crate::model::idempotency::WriteResult;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
@@ -65,8 +66,12 @@ impl GlobalQuorum {
     }
 
     /// Waits until a majority of regions has durably applied every change that this region
-    /// committed before the call.
-    pub(super) async fn wait_for_majority(&self, scope: PartitionScope) {
+    /// committed before the call. A write that changed nothing relies on the changes of other
+    /// regions, such as an earlier delete, so it waits for those changes too.
+    pub(super) async fn wait_for_majority(&self, scope: PartitionScope, written: &WriteResult) {
+        let is_local_commit = written
+            .version()
+            .is_some_and(|version| version.region == self.identity.region);
         self.shippers.ship_now();
         if mutation::is_on(Mutation::RespondBeforeMajority) {
             return;
@@ -74,8 +79,9 @@ impl GlobalQuorum {
         for partition in scope.partitions(self.identity.partitions) {
             // Include all incarnations, because an earlier one may have committed a retried write.
             let last: Vec<Dot> = self.partitions.read(partition, |view| {
-                let is_local = |change: &Dot| change.replica.region == self.identity.region;
-                view.vector.iter().filter(is_local).collect()
+                let is_needed =
+                    |change: &Dot| !is_local_commit || change.replica.region == self.identity.region;
+                view.vector.iter().filter(is_needed).collect()
             });
             loop {
                 let mut acknowledged = std::pin::pin!(self.peers.acknowledged.notified());

@@ -44,6 +44,8 @@ const HANDOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for one attempt to finish a home region handover. After it, recovery moves on to the
 /// next namespace.
 const HANDOVER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait for the rollback check after a restart, which takes one round trip between regions.
+const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Moves a namespace's home from this region to another region.
 pub(crate) struct Handovers {
@@ -102,10 +104,23 @@ impl Handovers {
     ) -> Result<(), RegionError> {
         let checked = self.homes.check(namespace, PartitionScope::All);
         checked.map_err(|error| RegionError::Conflict(error.to_string()))?;
+        if is_moving {
+            self.wait_until_verified().await?;
+        }
         match &current.takeover {
             Some(takeover) if is_moving => self.check_takeover_complete(takeover).await,
             _ => Ok(()),
         }
+    }
+
+    /// Waits briefly until a rollback has been ruled out. The next home waits only for the writes
+    /// that this region has.
+    async fn wait_until_verified(&self) -> Result<(), RegionError> {
+        let verified = self
+            .homes
+            .wait_until_verified(PartitionScope::All, VERIFICATION_TIMEOUT)
+            .await;
+        verified.map_err(|error| RegionError::unavailable(error.to_string()))
     }
 
     /// Checks that this region has all writes from the previous home region, even in partitions
@@ -152,6 +167,7 @@ impl Handovers {
             let Some(takeover) = takeover.filter(|takeover| self.is_pending_handover(takeover)) else {
                 return Ok(()); // Already finished, or the home was moved by force.
             };
+            self.wait_until_verified().await?;
             takeover.needs = Some(self.drained_vectors(namespace).await?);
             let admission = &self.admitter.admit(0, None)?;
             let home = StoredSetting::Home(namespaces::stored_home(&configuration));

@@ -92,10 +92,12 @@ impl HomeClaims {
         let moved = |error: &NotHome| RegionError::NotHome(error.to_string());
         let mut may_refresh = true;
         loop {
-            let error = match self.claim_home(&request.namespace, execution.scope) {
-                Ok(at_home) => return Ok(Home::Local(at_home)),
-                Err(error) => error,
-            };
+            let claimed = self.claim_home(&request.namespace, execution.scope);
+            let error =
+                match claimed.and_then(|claim| self.homes.check_verified(execution.scope).map(|()| claim)) {
+                    Ok(at_home) => return Ok(Home::Local(at_home)),
+                    Err(error) => error,
+                };
             match &error {
                 NotHome::None
                     if execution.level != Some(Consistency::Strong) && self.is_counter_creation(request) =>
@@ -136,7 +138,11 @@ impl HomeClaims {
                 NotHome::TakingOver { .. } | NotHome::Recovering(_) if !execution.remaining().is_zero() => {
                     sleep(POLL_INTERVAL).await;
                 }
-                NotHome::TakingOver { .. } | NotHome::Recovering(_) => {
+                // Fail early, so that a forwarding region receives a definite rejection.
+                NotHome::Unverified(_) if execution.remaining() > request.timeout / 4 => {
+                    sleep(POLL_INTERVAL).await
+                }
+                NotHome::TakingOver { .. } | NotHome::Recovering(_) | NotHome::Unverified(_) => {
                     return Err(RegionError::unavailable(error.to_string()));
                 }
                 // Another node in this region may already have the home region setting.
@@ -185,13 +191,19 @@ impl HomeClaims {
     /// away, even if it has since moved back.
     pub(super) async fn is_still_home(
         &self,
-        namespace: &Namespace,
+        execution: &Execution<'_>,
         claim: &HomeClaim,
     ) -> Result<bool, RegionError> {
         let HomeClaim::Versioned(version) = claim else {
             return Ok(true);
         };
+        let namespace = &execution.request.namespace;
+        // Checked first, because a verification during the wait would not cover the read.
+        let was_verified = self.homes.check_verified(execution.scope).is_ok();
         self.replicas.catch_up_with_configuration(namespace).await?;
+        if !was_verified || self.homes.check_verified(execution.scope).is_err() {
+            return Ok(false);
+        }
         // Compare versions rather than regions. The home may have moved away and back, with writes
         // elsewhere in between.
         Ok(self.namespaces.home_version(namespace) == *version)

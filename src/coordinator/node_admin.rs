@@ -52,6 +52,15 @@ pub(crate) struct NodeAdmin {
 }
 
 impl NodeAdmin {
+    /// Lets all engines of this region act as home regions without ruling out a rollback.
+    pub(crate) fn resume_homes(&self) {
+        self.local_replica.skip_verification();
+        for (_, engine) in self.engines.running() {
+            engine.local_replica.skip_verification();
+        }
+        tracing::warn!(region = %self.identity.region, "resuming as a home region without a check for lost writes");
+    }
+
     /// Returns the region's nodes and their membership state, as reported by the group leaders.
     /// The counts include the region's placements.
     pub(crate) async fn nodes(&self) -> NodesView {

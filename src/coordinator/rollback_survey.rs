@@ -3,6 +3,7 @@
 //! A restored node cannot detect the rollback itself, and a single intact node can have the only
 //! evidence. A survey therefore needs every node of this region and every other region.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,8 +37,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RollbackReport {
     /// The version vectors of all replicas on the node, including diverged replicas.
-    vectors: Vec<(PartitionId, VersionVector)>,
+    pub(super) vectors: Vec<(PartitionId, VersionVector)>,
     lost_incarnation: Option<Incarnation>,
+    /// The partitions with committed entries that `vectors` may not include yet.
+    pub(super) applying: Vec<PartitionId>,
+    /// Whether a rollback of the node's disk has been ruled out.
+    pub(super) is_intact: bool,
+    /// The incarnation in which each partition was found to have all earlier writes.
+    pub(super) verified: BTreeMap<PartitionId, Incarnation>,
 }
 
 /// Sends and serves [`PeerRequest::Rollback`].
@@ -53,7 +60,12 @@ pub(crate) struct RollbackSurvey {
 
 impl RollbackSurvey {
     pub(super) fn report(&self) -> RollbackReport {
+        let is_applying = |id: &PartitionId| self.partitions.queue(*id).unapplied() > 0;
+        // The vectors are read last, so that they are at least as recent as the other fields.
         RollbackReport {
+            applying: self.partitions.ids().filter(is_applying).collect(),
+            is_intact: self.local_replica.continuity.is_intact(),
+            verified: self.local_replica.continuity.verified(),
             vectors: self.partitions.vectors(),
             lost_incarnation: self.local_replica.lost_incarnation(),
         }
@@ -118,7 +130,11 @@ impl RollbackSurvey {
         Ok(reports.into_iter().flatten().collect())
     }
 
-    async fn query(&self, raft: &RaftHandles, node: NodeId) -> Result<Option<RollbackReport>, RegionError> {
+    pub(super) async fn query(
+        &self,
+        raft: &RaftHandles,
+        node: NodeId,
+    ) -> Result<Option<RollbackReport>, RegionError> {
         if node == self.identity.node {
             return Ok(Some(self.report()));
         }

@@ -67,6 +67,8 @@ pub enum Mutation {
     RespondBeforeMajority,
     /// `global_quorum` reads do not query other regions.
     SkipReadQuorum,
+    /// `global_quorum` writes do not catch up with a majority before they replace a value.
+    SkipWriteQuorum,
     /// A region always reports its data as fresh.
     UnderstateStaleness,
     /// Every region serves `strong` requests, even if it is not the home region.
@@ -140,6 +142,8 @@ pub enum Mutation {
     SkipRecovery,
     /// A follower accepts entries from a leader that is missing entries the follower has committed.
     IgnoreDivergence,
+    /// A home region serves requests in a new incarnation without a survey of its nodes.
+    SkipRollbackCheck,
     /// A single-node region keeps its incarnation when a peer region is unreachable at startup.
     TrustDiskWithoutPeers,
     /// The recovery from a lost quorum commits entries that the lost nodes may have replaced.

@@ -407,6 +407,7 @@ fn load_handles(
         quarantine: cluster.objects.quarantine,
         peers,
         pauses: paused,
+        continuity: Arc::clone(&ports.continuity),
         is_replica_id_confirmed: is_confirmed,
         replication: cluster.replication.clone(),
         health: cluster.health.clone(),

@@ -32,6 +32,7 @@ use crate::storage::partition::set_all_synced;
 use crate::storage::{ExpectedIdentity, MemoryChunks, MemoryShards, MemoryStore, check_or_create, read};
 use crate::supervision::Supervisor;
 use crate::telemetry::tracer::TraceOptions;
+use crate::topology::continuity::Continuity;
 
 /// A clock driven by Tokio's time, starting in June 2025.
 struct RuntimeClock(Instant);
@@ -95,6 +96,7 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         scratch: std::env::temp_dir(),
         fingerprint: crate::storage::Fingerprint::default(),
         // Skips confirming the replica ID with other regions.
+        continuity: Arc::new(Continuity::new_store()),
         is_replica_id_confirmed: true,
         new_incarnation: false,
         tracing: TraceOptions::default(),

@@ -11,9 +11,10 @@ use crate::node::options::NodeOptions;
 use crate::node::start_error::{StartError, with_component};
 use crate::ports::clock::{Clock, SystemClock};
 use crate::storage::{
-    DiskError, Disks, ExpectedIdentity, FileChunks, FileShards, Identity, RocksConfig, RocksStore,
-    bump_incarnation, check_format, check_or_create,
+    DiskError, Disks, ExpectedIdentity, FileChunks, FileShards, Identity, OpenReport, RocksConfig,
+    RocksStore, bump_incarnation, check_format, check_or_create,
 };
+use crate::topology::continuity::Continuity;
 
 /// The subdirectory of the data directory for temporary files.
 pub(super) const SCRATCH_DIRECTORY: &str = "backup-scratch";
@@ -24,6 +25,7 @@ pub(super) struct OpenedStore {
     pub(super) disks: Disks,
     pub(super) shards: Arc<FileShards>,
     pub(super) identity: Identity,
+    pub(super) continuity: Arc<Continuity>,
 }
 
 /// Stores a new incarnation for a stopped engine. Does nothing on a Raft member, whose region
@@ -41,6 +43,14 @@ pub(super) async fn retire_incarnation(
         Ok(())
     });
     with_component("the store", retiring.await)?
+}
+
+fn continuity_of(report: &OpenReport) -> Continuity {
+    match report.truncated_tail {
+        Some(_) => Continuity::torn_log(),
+        None if report.created => Continuity::new_store(),
+        None => Continuity::default(),
+    }
 }
 
 /// Opens the stores of one engine. `open_disks` runs once the data directory is locked and has been
@@ -81,7 +91,7 @@ pub(super) async fn open_store(
         if is_torn && is_member {
             tracing::warn!(
                 node = %identity.node,
-                "dropped an incomplete record at the end of the write-ahead log; the other nodes of the region have every committed write"
+                "dropped an incomplete record at the end of the write-ahead log; waiting up to a minute for unreachable nodes of the region, which may have the lost writes"
             );
         } else if !is_member && (new_incarnation || is_torn) {
             identity = bump_incarnation(&store, &dir, now, None)?;
@@ -102,6 +112,7 @@ pub(super) async fn open_store(
             Arc::new(clock),
         )?;
         Ok(OpenedStore {
+            continuity: Arc::new(continuity_of(&report)),
             store,
             chunks: Arc::new(chunks.with_compression(level)),
             shards: Arc::new(FileShards::open(disks.clone(), cipher)),

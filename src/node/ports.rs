@@ -18,6 +18,7 @@ use crate::ports::store::{Committer, Store};
 use crate::storage::{Database, Fingerprint};
 use crate::supervision::Supervisor;
 use crate::telemetry::tracer::TraceOptions;
+use crate::topology::continuity::Continuity;
 
 /// External dependencies and startup options of a node.
 #[derive(Clone)]
@@ -53,6 +54,8 @@ pub struct NodePorts {
     pub start_empty: bool,
     /// Whether the region's replica ID has already been confirmed since the process started.
     pub is_replica_id_confirmed: bool,
+    /// Records whether a rollback of `store` has been ruled out.
+    pub continuity: Arc<Continuity>,
     /// Forces a multi-node region to start a new incarnation.
     pub new_incarnation: bool,
     /// Trace sampling and export settings.

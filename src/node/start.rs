@@ -37,6 +37,7 @@ use crate::storage::{
     permissions, read as read_identity,
 };
 use crate::supervision::Supervisor;
+use crate::topology::continuity::Continuity;
 use crate::transport::QuicNetwork;
 use crate::transport::certificates::HttpsCertificate;
 
@@ -51,6 +52,7 @@ struct NodeResources {
     /// confirmation survives a reload, because the store stays open and the disk cannot be rolled
     /// back in the meantime.
     is_replica_id_confirmed: bool,
+    continuity: Arc<Continuity>,
     store: Arc<RocksStore>,
     chunks: Arc<FileChunks>,
     shards: Arc<FileShards>,
@@ -160,6 +162,7 @@ impl Node {
             supervisor,
             _subtrees: [storage, api],
             is_replica_id_confirmed: false,
+            continuity: opened.continuity,
             store: opened.store,
             chunks: opened.chunks,
             shards: opened.shards,
@@ -374,6 +377,7 @@ impl NodeResources {
             supported_level: FeatureLevel::LATEST,
             start_empty: self.options.start_empty,
             is_replica_id_confirmed: self.is_replica_id_confirmed,
+            continuity: Arc::clone(&self.continuity),
             new_incarnation: self.options.new_incarnation && !self.is_replica_id_confirmed,
             tracing: self.options.tracing.clone(),
             access,

@@ -71,6 +71,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("raft/recovery", Task, true, RaftStartup),
     ("raft/configuration-sync", Worker, false, RaftStartup),
     ("coordinator/handovers", Worker, false, Nothing),
+    ("coordinator/rollback-check", Worker, false, Nothing),
     ("coordinator/promotion", Worker, false, Nothing),
     ("coordinator/upgrade", Worker, false, Nothing),
     ("coordinator/departures", Worker, false, Nothing),

@@ -215,6 +215,7 @@ impl RaftParts {
             partitions: Arc::clone(&partitions),
             nodes: Arc::clone(&self.nodes),
             earliest_incarnation: self.earliest_incarnation,
+            continuity: Arc::clone(&self.local_replica.continuity),
             forces_new_incarnation: self.forces_new_incarnation,
             boot_id: identity.boot_id,
         });

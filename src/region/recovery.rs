@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::model::consensus::recovery::{
-    REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, Rejoin, ReplicaReport, Survey,
+    REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, Rejoin, ReplicaReport, Survey, TORN_LOG_TIMEOUT_MS,
 };
 use crate::model::consensus::{GroupId, MemberId};
 use crate::model::ids::{Incarnation, NodeId};
@@ -23,6 +23,7 @@ use crate::region::group_partitions::GroupPartitions;
 use crate::region::group_state::{GroupState, Recovery};
 use crate::region::running::RunningGroups;
 use crate::supervision::{Activity, Failure};
+use crate::topology::continuity::Continuity;
 use crate::topology::node_table::NodeTable;
 use crate::wire::group::{GroupRequest, GroupResponse, NodeReport};
 
@@ -50,6 +51,7 @@ pub(super) struct Surveyor {
     /// Lower bound for a new incarnation number.
     pub(super) earliest_incarnation: Incarnation,
     pub(super) forces_new_incarnation: bool,
+    pub(super) continuity: Arc<Continuity>,
     pub(super) boot_id: u64,
 }
 
@@ -152,6 +154,10 @@ impl Surveyor {
         }
         let now = self.consensus.now();
         let waited_ms = now.millis_since(*group.quorum_at.get_or_insert(now));
+        let is_suspect = self.continuity.is_suspect() && !self.forces_new_incarnation;
+        if is_suspect && waited_ms < TORN_LOG_TIMEOUT_MS && group.survey.missing_voters().next().is_some() {
+            return None;
+        }
         let is_reachable = |voter: MemberId| reachable.contains(&voter.node);
         if waited_ms < REPORT_TIMEOUT_MS && group.survey.missing_voters().any(is_reachable) {
             return None;

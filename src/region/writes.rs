@@ -138,6 +138,7 @@ impl LeaderWrites {
         }
         self.homes
             .check(namespace, scope)
+            .and_then(|()| self.homes.check_verified(scope))
             .map_err(|error| RegionError::NotHome(error.to_string()))
     }
 

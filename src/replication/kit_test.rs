@@ -38,6 +38,7 @@ use crate::storage::partition::{EntryBuilder, StoredRows, load};
 use crate::storage::{Database, MemoryChunks, MemoryShards, MemoryStore};
 use crate::supervision::{Activity, Failure, Registry, Spec, Supervised, Supervisor};
 use crate::telemetry::tracer::TraceOptions;
+use crate::topology::continuity::Continuity;
 use crate::topology::group_table::{GroupTable, GroupView};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::node_table::NodeTable;
@@ -205,6 +206,7 @@ impl TestNode {
             shards: Arc::<MemoryShards>::default(),
             identity,
             started_at: Tick::default(),
+            continuity: Arc::new(Continuity::new_store()),
             is_replica_id_confirmed: true,
             tracing: TraceOptions::default(),
             access: AccessRules::default(),

@@ -313,6 +313,12 @@ impl GroupTable {
         let _ = self.oracle.set(oracle);
     }
 
+    /// Returns the partitions that have no reachable quorum without `nodes`, or `None` if no Raft
+    /// groups are running.
+    pub(crate) fn partitions_needing(&self, nodes: &BTreeSet<NodeId>) -> Option<BTreeSet<PartitionId>> {
+        Some(self.oracle.get()?.partitions_needing(nodes))
+    }
+
     /// Records the other nodes whose data disks are full.
     pub(crate) fn set_full_nodes(&self, nodes: &BTreeSet<NodeId>) {
         let partitions = self.partitions_needing(nodes);

@@ -10,6 +10,7 @@ use crate::model::tick::Tick;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
 use crate::storage::partition::{ReadError, read_value};
+use crate::topology::continuity::Continuity;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
@@ -20,6 +21,7 @@ use crate::wire::keys::meta;
 /// This region as the origin of changes. Tracks the region's replica ID and detects local changes
 /// that were lost in a rollback.
 pub struct LocalReplica {
+    pub(crate) continuity: Arc<Continuity>,
     region: RegionId,
     incarnation: AtomicU32,
     is_confirmed: AtomicBool,
@@ -45,6 +47,7 @@ impl LocalReplica {
         partitions: Arc<PartitionTable>,
     ) -> Self {
         Self {
+            continuity: Arc::default(),
             region: identity.region,
             incarnation: AtomicU32::new(identity.incarnation.0),
             is_confirmed: AtomicBool::new(is_confirmed),
@@ -55,6 +58,15 @@ impl LocalReplica {
             groups,
             partitions,
         }
+    }
+
+    /// Attaches the state that survives configuration reloads.
+    pub(crate) fn with_continuity(self, continuity: Arc<Continuity>) -> Self {
+        // Nothing can reveal a rollback of the only node of a cluster.
+        if self.groups.is_single_node() && self.peers.is_empty() {
+            continuity.mark_intact();
+        }
+        Self { continuity, ..self }
     }
 
     /// Returns the replica ID, which never changes once confirmed.
@@ -171,6 +183,30 @@ impl LocalReplica {
             earlier.any(|dot| self.partitions.read(partition, |view| !view.vector.covers(&dot)))
         };
         self.groups.holds(partition) && self.peers.iter().any(is_missing)
+    }
+
+    /// Returns a partition's current incarnation if the partition may still be missing writes that
+    /// this region acknowledged earlier. Returns `None` while no leader is known.
+    pub(crate) fn unverified_incarnation(&self, partition: PartitionId) -> Option<Incarnation> {
+        let incarnation = if self.groups.is_single_node() {
+            (!self.continuity.is_intact()).then(|| self.replica().incarnation)?
+        } else {
+            self.groups.view(partition).leader?.1.incarnation()
+        };
+        (!self.continuity.is_verified(partition, incarnation)).then_some(incarnation)
+    }
+
+    /// Stops waiting for the writes that only unreachable nodes or regions may have. The other nodes
+    /// of the region adopt this decision with their next survey.
+    pub(crate) fn skip_verification(&self) {
+        if self.groups.is_single_node() {
+            self.continuity.mark_intact();
+        }
+        for partition in self.partitions.ids() {
+            if let Some(incarnation) = self.unverified_incarnation(partition) {
+                self.continuity.mark_verified(partition, incarnation);
+            }
+        }
     }
 
     /// Returns whether writes to a partition should wait for changes that were lost in a rollback.

@@ -4,6 +4,7 @@
 //! This module spawns no tasks and sends no messages. Locks are held briefly and never across an
 //! await.
 
+pub mod continuity;
 pub(crate) mod counterparts;
 pub mod feature_levels;
 pub mod fenced_nodes;

@@ -13,6 +13,7 @@
 
 mod harness;
 
+mod acknowledgments;
 mod authorities;
 mod barriers;
 mod batches;

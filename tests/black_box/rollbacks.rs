@@ -3,8 +3,10 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use rustix::process::Signal;
 
 use crate::harness::forensics::search;
 use crate::harness::{Cluster, Region, atoll, check, wait_until};
@@ -348,4 +350,113 @@ async fn restored_majority_does_not_resell_units_that_an_intact_node_recorded() 
         check(response.text().contains("sold_out"), response.text())
     })
     .await;
+}
+
+/// Tries to take a lock at `strong`, and returns the status.
+async fn lock(node: &Region, timeout_ms: &str) -> u16 {
+    let headers = [
+        ("atoll-consistency", "strong"),
+        ("if-none-match", "*"),
+        ("atoll-timeout-ms", timeout_ms),
+    ];
+    let request = node.try_call("PUT", "/v1/data/shop/registers/lock", &headers, b"owner".to_vec());
+    request.await.unwrap().status
+}
+
+async fn start_home(regions: usize, nodes: usize) -> Cluster {
+    let cluster = Cluster::builder()
+        .regions(regions)
+        .nodes(nodes)
+        .partitions(4)
+        .start()
+        .await;
+    let home = r#"{"home_region": "us-east"}"#;
+    cluster.us().call("PUT", "/v1/data/shop", home).await.expect(200);
+    cluster.converged().await;
+    cluster
+}
+
+async fn assert_lock_stays_taken(node: &Region) {
+    let status = wait_until("the home region decides", async || {
+        let status = lock(node, "2000").await;
+        check(status < 500, status.to_string()).map(|()| status)
+    })
+    .await;
+    assert_eq!(status, 412);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for several elections"]
+async fn truncated_log_does_not_grant_a_lock_twice() {
+    // A cut between two records leaves no evidence.
+    for torn_bytes in [3, 0] {
+        let cluster = start_home(1, 3).await;
+        let [intact, truncated, lagging] = cluster.nodes() else {
+            panic!("the region has three nodes");
+        };
+        lagging.stop().await;
+        write(intact, "early", "local_quorum").await;
+        let files = std::fs::read_dir(truncated.data().join("db")).unwrap();
+        let paths = files.map(|file| file.unwrap().path());
+        let log = paths
+            .filter(|path| path.extension().is_some_and(|kind| kind == "log"))
+            .max()
+            .unwrap();
+        let log = std::fs::OpenOptions::new().write(true).open(log).unwrap();
+        let length = log.metadata().unwrap().len();
+        assert_eq!(lock(intact, "30000").await, 204);
+        assert!(intact.get("lock").await.is_some());
+        intact.signal(Signal::STOP);
+        truncated.kill();
+        log.set_len(length + torn_bytes).unwrap();
+        start(&cluster.nodes()[1..], &[]).await;
+        let until = Instant::now() + Duration::from_secs(12);
+        while Instant::now() < until {
+            assert_ne!(lock(truncated, "2000").await, 204);
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        intact.signal(Signal::CONT);
+        assert_lock_stays_taken(truncated).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts two regions"]
+async fn restored_home_region_waits_for_an_unreachable_region() {
+    let cluster = start_home(2, 1).await;
+    let us = cluster.nodes_of("us-east");
+    take_snapshots(us).await;
+    assert_eq!(lock(&us[0], "30000").await, 204);
+    cluster.converged().await;
+    stop(cluster.nodes()).await;
+    restore(us);
+    start(us, &[]).await;
+    write(&us[0], "late", "local_quorum").await;
+    assert_eq!(lock(&us[0], "1000").await, 503);
+    cluster.eu().start().await;
+    assert_lock_stays_taken(&us[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for a health report"]
+async fn operator_resumes_a_home_region_without_an_unreachable_node() {
+    let cluster = start_home(1, 3).await;
+    let survivors = &cluster.nodes()[..2];
+    let run = |arguments: &[&str]| atoll(&[arguments, &["--endpoint", &survivors[0].url()]].concat());
+    assert_eq!(lock(&survivors[0], "30000").await, 204);
+    stop(cluster.nodes()).await;
+    start(survivors, &[]).await;
+    write(&survivors[0], "late", "local_quorum").await;
+    assert_eq!(lock(&survivors[1], "1000").await, 503);
+    wait_until("the status names the node", async || {
+        let status = run(&["status"]).stdout;
+        check(status.contains("node us-east-3 may have newer writes"), status)
+    })
+    .await;
+    run(&["region", "resume-homes", "--force"]).expect(0);
+    assert_eq!(lock(&survivors[1], "30000").await, 412);
+    // A reload starts another incarnation, but cannot roll a disk back.
+    write(&survivors[0], "later", "local_quorum").await;
+    run(&["config", "reload", "--new-incarnation"]).expect(0);
+    assert_lock_stays_taken(&survivors[1]).await;
 }

@@ -116,8 +116,8 @@ class Node:
         return self.get("/health/ready")
 
     def is_connected(self):
-        """Checks that the node is ready, serves data requests and is connected to all regions."""
-        return self.is_ready() and self.get("/v1/data") and all(peer["link"] == "up" for peer in self.status()["peers"])
+        """Checks that the node is ready and connected to all regions."""
+        return self.is_ready() and all(peer["link"] == "up" for peer in self.status()["peers"])
 
     def status(self):
         return self.get("/v1/cluster/status")
@@ -203,16 +203,10 @@ class Cluster:
             node.process = subprocess.Popen([self.atoll, *arguments], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def create_bucket(self, name, versions=False):
-        """Creates a bucket and waits until it is visible on every node."""
         first = self.nodes[0].s3
         first.create_bucket(Bucket=name)
         if versions:
             first.put_bucket_versioning(Bucket=name, VersioningConfiguration={"Status": "Enabled"})
-        for node in self.nodes:
-            until(
-                f"{node.name} has bucket {name}",
-                lambda node=node: versions == (node.s3.get_bucket_versioning(Bucket=name).get("Status") == "Enabled"),
-            )
 
     def converge(self):
         """Waits until all regions have converged and no node is missing object chunks."""

@@ -76,7 +76,7 @@ def compare(cluster, stage, count):
     note(f"comparing after {stage}")
     cluster.converge()
     for node in cluster.nodes:
-        # Until a resync completes, the node forwards searches to another region.
+        # Until a resync completes, the node rejects searches.
         until(f"{node.name} is healthy", partial(node.get, "/health/region"))
         until(f"{node.name} has built its index", lambda node=node: page(node, limit=1)["indexed"])
         objects = list(listing(node))

@@ -412,6 +412,14 @@ impl Client {
         ))
     }
 
+    /// Makes the region act as a home region without ruling out a rollback.
+    pub(crate) async fn resume_homes(&self) -> Result<(), ClientError> {
+        let path = RequestPath::new("/v1/cluster/homes/resume");
+        let operation = || "resume strong requests".to_owned();
+        self.send(Request::new(Method::POST, path), &operation).await?;
+        Ok(())
+    }
+
     /// Pauses or resumes the link to `region`. `action` is `pause` or `resume`.
     pub(crate) async fn link(&self, region: RegionId, action: &str) -> Result<(), ClientError> {
         let path = RequestPath::new("/v1/cluster/links")

@@ -26,6 +26,11 @@ use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 /// Raft state, once a majority has reported.
 pub const REPORT_TIMEOUT_MS: u64 = 5000;
 
+/// Maximum time that a node with a torn write-ahead log waits for unreachable voters before it
+/// starts a new incarnation. A new leader would overwrite the acknowledged entries that only such a
+/// voter has stored but not applied. Covers the boot of a machine after a power failure.
+pub const TORN_LOG_TIMEOUT_MS: u64 = 60_000;
+
 /// Maximum time that this node keeps a group leaderless by rejecting candidates whose logs are
 /// shorter than a log reported during recovery. The limit is needed because the node with the
 /// longer log may have failed since.

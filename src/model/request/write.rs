@@ -15,7 +15,7 @@ use crate::model::limits;
 use crate::model::lock::{LockChange, LockRejection};
 use crate::model::notification::Notification;
 use crate::model::policy::Permission;
-use crate::model::record::{RecordId, RecordType, RowId, Version};
+use crate::model::record::{RecordId, RowId, Version};
 use crate::model::rows::Operation;
 use crate::model::rows::bounded::{BoundedOperation, BoundedRejection};
 use crate::model::rows::counter::CounterOverflow;
@@ -254,18 +254,15 @@ impl Transaction {
         self.writes.iter().any(is_conditional)
     }
 
-    /// Returns whether retries depend on the idempotency key for a correct result, as they do for
-    /// counter updates and conditional writes.
+    /// Returns whether a write removes or overwrites the values that its region has applied.
+    /// Additions to counters commute, and only one region writes the parts of an upload.
     #[must_use]
-    pub fn needs_deduplication(&self) -> bool {
-        let is_repeatable = |write: &WriteRequest| {
-            write.precondition == Precondition::None
-                && matches!(
-                    write.operation.record_type(),
-                    RecordType::Register | RecordType::Set | RecordType::Map | RecordType::Flag
-                )
-        };
-        self.idempotency.is_some() && !self.writes.iter().all(is_repeatable)
+    pub fn replaces_values(&self) -> bool {
+        self.writes.iter().any(|write| match write.operation {
+            Operation::AddCounter { .. } => write.expires_at.is_some(),
+            Operation::UpdateUpload { .. } => false,
+            _ => true,
+        })
     }
 
     /// Returns the operations on bounded counters, with their keys.

@@ -185,6 +185,7 @@ impl PlacementStorage for DiskStorage {
             shards: Arc::<FileShards>::clone(&open.opened.shards),
             identity,
             scratch: directory.join(SCRATCH_DIRECTORY),
+            continuity: Arc::clone(&open.opened.continuity),
             is_replica_id_confirmed: Arc::clone(&open.is_replica_id_confirmed),
             new_incarnation,
         })

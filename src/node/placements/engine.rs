@@ -277,6 +277,7 @@ impl EngineSlot {
             // An empty copy waits for the other members until an operator removes them.
             start_empty: false,
             is_replica_id_confirmed,
+            continuity: Arc::clone(&storage.continuity),
             new_incarnation: storage.new_incarnation && !is_replica_id_confirmed,
             scratch: storage.scratch.clone(),
             placements: None,

@@ -16,6 +16,7 @@ use crate::ports::shards::ShardStore;
 use crate::ports::store::{Committer, Store};
 use crate::storage::Identity;
 use crate::supervision::Supervisor;
+use crate::topology::continuity::Continuity;
 
 /// The open storage of one engine.
 pub struct EngineStorage {
@@ -30,6 +31,8 @@ pub struct EngineStorage {
     pub scratch: PathBuf,
     /// Whether the replica ID has been confirmed since the store was opened.
     pub is_replica_id_confirmed: Arc<AtomicBool>,
+    /// Records whether a rollback of `store` has been ruled out.
+    pub continuity: Arc<Continuity>,
     /// Forces a multi-node region to start a new incarnation.
     pub new_incarnation: bool,
 }

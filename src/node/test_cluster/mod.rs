@@ -44,6 +44,7 @@ use crate::ports::clock::SystemClock;
 use crate::ports::link_conformance::within;
 use crate::storage::{CommitterThread, ExpectedIdentity, Identity, NoopCommitObserver, check_or_create};
 use crate::supervision::Supervisor;
+use crate::topology::continuity::Continuity;
 use crate::transport::test_network::TestNetwork;
 
 pub(crate) use disk::Disk;
@@ -161,19 +162,12 @@ impl ClusterBuilder {
         }
     }
 
-    /// Starts all nodes, as [`TestCluster::start_nodes`] does, and waits for the initial resyncs.
-    /// Until then, a multi-node region can forward some requests to another region.
+    /// Starts all nodes, as [`TestCluster::start_nodes`] does.
     pub(crate) async fn start(self) -> TestCluster {
         let mut cluster = self.prepare();
         let ids: Vec<NodeId> = cluster.disks.keys().copied().collect();
         let names: Vec<&str> = ids.iter().map(NodeId::as_str).collect();
         cluster.start_nodes(&names).await;
-        if cluster.config.regions().len() > 1 {
-            for node in cluster.nodes() {
-                let is_resynced = |id| node.handles().groups.is_resynced(id);
-                until(async || cluster.config.partitions.ids().all(is_resynced)).await;
-            }
-        }
         cluster
     }
 
@@ -279,7 +273,17 @@ impl TestCluster {
     pub(crate) fn open_ports(&self, name: &str) -> NodePorts {
         let ports = self.disk(name).ports(Some(Arc::new(SystemClock::default())));
         let committer = CommitterThread::start(Arc::clone(&ports.store), Arc::new(NoopCommitObserver));
+        let is_new = matches!(
+            crate::storage::read(ports.store.as_ref(), std::path::Path::new("memory")),
+            Ok(None)
+        );
+        let continuity = if is_new {
+            Continuity::new_store()
+        } else {
+            Continuity::default()
+        };
         let ports = NodePorts {
+            continuity: Arc::new(continuity),
             supervisor: Arc::new(Supervisor::root(name)),
             store: self.disk(name).stall.wrap(Arc::clone(&ports.store)),
             committer: Arc::new(committer.unwrap()),

@@ -48,6 +48,7 @@ impl PlacementStorage for MemoryStorage {
             chunks: ports.chunks,
             shards: ports.shards,
             scratch: ports.scratch,
+            continuity: ports.continuity,
             is_replica_id_confirmed: Arc::default(),
             new_incarnation: false,
         })

@@ -48,6 +48,7 @@ use crate::coordinator::regions::Regions;
 use crate::coordinator::relay::RelayRouter;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::replication_admin::ReplicationAdmin;
+use crate::coordinator::rollback_check::RollbackCheck;
 use crate::coordinator::rollback_survey::RollbackSurvey;
 use crate::coordinator::sessions::Sessions;
 use crate::coordinator::settings::Settings;
@@ -134,6 +135,7 @@ pub(crate) struct Coordinator {
     pub(crate) upgrades: Arc<Upgrades>,
     pub(crate) node_admin: Arc<NodeAdmin>,
     pub(crate) replication_admin: Arc<ReplicationAdmin>,
+    rollback_check: Arc<RollbackCheck>,
     handovers: Arc<Handovers>,
     usage_refresher: Arc<UsageRefresher>,
     dropped_data: Arc<DroppedData>,
@@ -207,6 +209,8 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         regions, replicas, settings_store, confirmations, buckets, handovers, elections, handler_store, bindings);
     let rollback_survey = component!(RollbackSurvey:
         node.{identity, peers, partitions, local_replica}, raft, writer);
+    let rollback_check = component!(RollbackCheck:
+        node.{identity, peers, groups, partitions, local_replica, namespaces, conditions}, replicas, rollback_survey);
     let transfers = Arc::default();
     let escrow = component!(Escrow:
         node.{clock, peers, local_replica, namespaces, counters},
@@ -320,6 +324,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         upgrades,
         node_admin,
         replication_admin,
+        rollback_check,
         handovers,
         usage_refresher,
         dropped_data,
@@ -333,6 +338,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
 pub(crate) fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supervisor) {
     let executor = Arc::clone(&coordinator.executor);
     Arc::clone(&coordinator.handovers).start(executor, supervisor);
+    Arc::clone(&coordinator.rollback_check).start(supervisor);
     Arc::clone(&coordinator.region_admin).start(supervisor);
     Arc::clone(&coordinator.departures).start(supervisor);
     if node.parent.is_none() {

@@ -41,6 +41,7 @@ use crate::supervision::Registry;
 use crate::telemetry::counts::NodeCounters;
 use crate::telemetry::tracer::{TraceOptions, Tracer};
 use crate::telemetry::violations::Violations;
+use crate::topology::continuity::Continuity;
 use crate::topology::counterparts::Counterparts;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
@@ -128,6 +129,7 @@ pub(crate) struct HandleParts {
     pub(crate) quarantine: std::time::Duration,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) pauses: LinkPauses,
+    pub(crate) continuity: Arc<Continuity>,
     pub(crate) is_replica_id_confirmed: bool,
     pub(crate) membership: Option<LocalMembership>,
     pub(crate) replication: ReplicationOptions,
@@ -169,7 +171,7 @@ impl Handles {
         ));
         let partitions = Arc::new(PartitionTable::new(identity.partitions));
         let peers = parts.peers;
-        let local_replica = Arc::new(LocalReplica::new(
+        let local_replica = LocalReplica::new(
             identity,
             parts.is_replica_id_confirmed,
             started_at,
@@ -177,7 +179,8 @@ impl Handles {
             Arc::clone(&peers),
             Arc::clone(&groups),
             Arc::clone(&partitions),
-        ));
+        );
+        let local_replica = Arc::new(local_replica.with_continuity(parts.continuity));
         let store = database.store.as_ref();
         let tenants = global.map(|global| Arc::clone(&global.namespaces));
         let namespaces = Arc::new(NamespaceCatalog::load(store)?.with_tenants_of(tenants));

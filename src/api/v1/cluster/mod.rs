@@ -348,6 +348,14 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     )
     .responses(204, "Resumed, or was not paused", Content::Empty),
     Endpoint::new(
+        Post,
+        "/v1/cluster/homes/resume",
+        "Serves strong requests after a restart without waiting for unreachable nodes and regions. \
+         If a disk has lost writes, a lock can be granted twice.",
+        Handler::Operators("homes.resume", |api, _| Box::pin(resume_homes(api))),
+    )
+    .responses(204, "Resumed, or was not waiting", Content::Empty),
+    Endpoint::new(
         Get,
         "/v1/cluster/keys",
         "Lists access keys, including revoked keys. Secrets are not returned.",
@@ -587,5 +595,10 @@ const BURST: Parameter = Number(
 async fn set_paused(api: &ClusterApi, http: &HttpRequest<'_>, is_paused: bool) -> HttpResult {
     let peer = path::region(http.params[0])?;
     api.replication_admin.set_paused(&peer, is_paused).await?;
+    Ok(responses::no_content())
+}
+
+async fn resume_homes(api: &ClusterApi) -> HttpResult {
+    api.node_admin.resume_homes();
     Ok(responses::no_content())
 }

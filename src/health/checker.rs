@@ -65,7 +65,7 @@ impl HealthChecker {
         let now = self.clock.tick();
         self.groups
             .set_full_nodes(&self.monitor.nodes_reporting(DISK_FULL_REASON, now));
-        self.monitor.observe(self.identity.region, now, |pause_ms| {
+        let report = self.monitor.observe(self.identity.region, now, |pause_ms| {
             if let Some(pause_ms) = pause_ms {
                 for peer in self.peers.iter() {
                     peer.discount_pause(pause_ms, now);
@@ -73,7 +73,9 @@ impl HealthChecker {
                 self.nodes.discount_pause(pause_ms, now);
             }
             self.gather(now)
-        })
+        });
+        self.groups.set_disk_stalled(report.commit.is_stalled());
+        report
     }
 
     /// Returns the current state of the region's nodes and Raft groups.

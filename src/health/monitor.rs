@@ -211,6 +211,14 @@ impl HealthMonitor {
         reports.insert(node, (now, health));
     }
 
+    /// Returns whether this node is unhealthy while another node of the region is healthy.
+    pub(crate) fn has_healthier_peer(&self, now: Tick) -> bool {
+        self.serving_state() == RegionState::Unhealthy
+            && self.node_reports.lock().values().any(|(received_at, health)| {
+                is_recent(*received_at, now) && health.state == RegionState::Healthy
+            })
+    }
+
     /// Returns whether another node recently reported itself as unhealthy.
     pub fn is_unhealthy(&self, node: &NodeId, now: Tick) -> bool {
         let reports = self.node_reports.lock();

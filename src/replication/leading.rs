@@ -114,7 +114,12 @@ pub(super) fn leader_claims(
     let closed = groups.closed_timestamp(wanted);
     let (through, mut except) = (closed.through, closed.except);
     if groups.is_single_node() {
-        let leads = single_node_leads(groups, partitions);
+        // Without a claim, secondaries and proxies send their writes to another region.
+        let leads = if groups.is_disk_stalled() {
+            LeadershipClaim::empty()
+        } else {
+            single_node_leads(groups, partitions)
+        };
         return LeaderClaims {
             leads,
             through,
@@ -190,6 +195,11 @@ mod tests {
             LeadershipClaim::Partitions(others.into())
         );
         assert_eq!(term(&alone, PartitionId(2)), None);
+        alone.set_disk_stalled(true);
+        assert_eq!(
+            leader_claims(&alone, ids(), Hlc(7)).leads,
+            LeadershipClaim::empty()
+        );
     }
 
     #[test]

@@ -91,6 +91,7 @@ pub struct GroupTable {
     split_level: AtomicU8,
     /// Whether this node has been removed from its region.
     is_expelled: AtomicBool,
+    is_disk_stalled: AtomicBool,
     /// See [`Self::has_current_configurations`].
     has_current_configurations: AtomicBool,
     /// Source of lease and reachability information from the Raft groups. If unset, the table alone
@@ -129,6 +130,7 @@ impl GroupTable {
             count,
             split_level: AtomicU8::new(0),
             is_expelled: AtomicBool::new(false),
+            is_disk_stalled: AtomicBool::new(false),
             has_current_configurations: AtomicBool::new(false),
             needing_full_nodes: Mutex::default(),
             oracle: OnceLock::new(),
@@ -255,6 +257,15 @@ impl GroupTable {
     /// Sets whether this node has been removed from its region. See [`Self::expelled`].
     pub(crate) fn set_expelled(&self, is_expelled: bool) {
         self.is_expelled.store(is_expelled, Ordering::Release);
+    }
+
+    /// Returns whether this node's data disk was stalled at the last health check.
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        self.is_disk_stalled.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_disk_stalled(&self, is_stalled: bool) {
+        self.is_disk_stalled.store(is_stalled, Ordering::Relaxed);
     }
 
     /// Returns the layout of this node's Raft groups. Not meaningful in a single-node region.

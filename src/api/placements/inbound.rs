@@ -17,6 +17,7 @@ use crate::api::server::OpenEndedResponse;
 use crate::api::{ApiService, NativeApi, s3};
 use crate::auth::relay::{RelayCipher, StreamCipher};
 use crate::model::errors::RegionError;
+use crate::ports::clock::Clock as _;
 use crate::ports::link::Stream;
 use crate::topology::peer_node::PeerNode;
 use crate::wire::codec;
@@ -81,6 +82,11 @@ fn accept(
         .running(proxied.engine)
         .filter(|engine| is_serving && !engine.0.s3.replicas.is_resyncing());
     let engine = engine.ok_or(RelayOutcome::NotServing)?;
+    // No load balancer keeps proxied requests away from an unhealthy node.
+    let data = &engine.0.native.data;
+    if data.feeds.health.has_healthier_peer(data.clock.tick()) {
+        return Err(RelayOutcome::NotServing);
+    }
     let usage = api.security.access.usage(proxied.principal);
     let admission = match engine.0.native.data.admitter.admit(0, usage.as_ref()) {
         Ok(admission) => admission,

@@ -226,7 +226,7 @@ impl<'a> Exchange<'a> {
                 RelayOutcome::Response(_) => return Ok(stream),
                 RelayOutcome::NotServing => {
                     return Err(Failure::NotExecuted(
-                        "its nodes are starting, stopping or resyncing",
+                        "its nodes are unhealthy, starting, stopping or resyncing",
                     ));
                 }
                 RelayOutcome::Overloaded => {

@@ -33,6 +33,8 @@ pub(crate) static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent
 pub(crate) static ATOLL_REGION: HeaderName = HeaderName::from_static("atoll-region");
 /// The placement that a cluster request addresses, or that served the request.
 pub(crate) static ATOLL_PLACEMENT: HeaderName = HeaderName::from_static("atoll-placement");
+/// The regions that were unreachable during a namespace change, and may apply the change later.
+pub(crate) static ATOLL_UNREACHABLE: HeaderName = HeaderName::from_static("atoll-unreachable");
 /// The only region that may accept the request.
 pub(crate) static ATOLL_EXPECT_REGION: HeaderName = HeaderName::from_static("atoll-expect-region");
 

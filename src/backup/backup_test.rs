@@ -115,7 +115,10 @@ async fn whole_backup_is_restored_into_a_cluster_of_another_shape() {
     write_all_types(&source[0], "k", "in the snapshot").await;
     put(&source[0], "k", "first").await;
     source[0]
-        .write("PUT /v1/data/photos", r#"{"search_index": true}"#)
+        .write(
+            "PUT /v1/data/photos",
+            r#"{"search_index": true, "read_after_create": false}"#,
+        )
         .await;
     for (namespace, settings) in SETTINGS {
         source[0]
@@ -159,6 +162,8 @@ async fn whole_backup_is_restored_into_a_cluster_of_another_shape() {
             .api("GET /v1/data/photos/search?q=size=200000", &[], "")
             .await;
         assert_eq!(found.expect(200).json()["objects"][0]["key"], "k");
+        let bucket = node.api("GET /v1/data/photos", &[], "").await;
+        assert_eq!(bucket.json()["read_after_create"], false);
         for (namespace, settings) in SETTINGS {
             let read = node
                 .api(&format!("GET /v1/data/{namespace}/registers/k"), &[], "")

@@ -10,6 +10,7 @@ use crate::model::bucket::{
 };
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
+use crate::model::session::Consistency;
 use crate::model::usage::Quota;
 
 /// The inputs for restoring the settings of one namespace or tenant.
@@ -54,8 +55,11 @@ impl SettingsPlan<'_> {
                     before.merge_handler = merge_handler;
                 }
                 before.home_region = home;
-                before.writes_at_home = Some(writes_at_home);
-                after.default_consistency = Some(default_consistency);
+                before.writes_at_home = (writes_at_home != live.writes_at_home).then_some(writes_at_home);
+                // Repeating a global level would require every region.
+                let is_repeated = default_consistency == live.default_consistency
+                    && Consistency::parse(&default_consistency).is_some_and(Consistency::is_global);
+                after.default_consistency = (!is_repeated).then_some(default_consistency);
             }
             after.quota_records = (records != live.quota.records).then_some(records);
             after.quota_bytes = (bytes != live.quota.bytes).then_some(bytes);

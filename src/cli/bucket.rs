@@ -1,9 +1,10 @@
-//! `atoll bucket`: manages buckets, their versioning state, search index and access logs.
+//! `atoll bucket`: manages buckets, their consistency, versioning, search index and access logs.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, json};
 
 use crate::cli::bucket_logging::{self, LoggingArgs};
+use crate::cli::client::options::Consistency;
 use crate::cli::client::s3::{Bucket, parse_bucket};
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
@@ -27,6 +28,15 @@ pub(crate) struct BucketArgs {
 enum BucketCommand {
     #[command(flatten)]
     S3(S3Command),
+    /// Show or change the consistency of a bucket; `strong` behaves like Amazon S3 in all regions
+    Consistency {
+        name: String,
+        /// Level for requests that do not specify one; new buckets have `local_quorum`
+        level: Option<Consistency>,
+        /// Query the other regions before reporting an object as missing; new buckets have `true`
+        #[arg(long, value_name = "BOOL")]
+        read_after_create: Option<bool>,
+    },
     /// Show, enable or disable the index that `atoll object find` uses
     SearchIndex {
         name: String,
@@ -46,7 +56,7 @@ enum IndexChange {
 // The subcommands that use the S3 API.
 #[derive(Debug, Subcommand)]
 enum S3Command {
-    /// Create a bucket; --placement confines it to a set of regions
+    /// Create a bucket; --consistency sets its level, and --placement confines it to some regions
     Create {
         /// Bucket name: 3 to 63 characters of a-z, 0-9, '-' and '.'
         #[arg(value_parser = parse_bucket)]
@@ -95,6 +105,13 @@ pub(crate) async fn run(args: BucketArgs, context: &mut Context) -> Result<Outco
     }
     let command = match args.command {
         BucketCommand::SearchIndex { name, change } => return search_index(&name, change, context).await,
+        BucketCommand::Consistency {
+            name,
+            level,
+            read_after_create,
+        } => {
+            return consistency(&name, level, read_after_create, context).await;
+        }
         BucketCommand::S3(command) => command,
     };
     let s3 = args.s3.client(&context.connection).await?;
@@ -171,6 +188,42 @@ async fn list(
     })
 }
 
+async fn consistency(
+    name: &str,
+    level: Option<Consistency>,
+    read_after_create: Option<bool>,
+    context: &mut Context,
+) -> Result<Outcome, CliError> {
+    let client = context.connection.client()?;
+    let mut settings = client.namespace_get(name).await?;
+    // Every version of the server reports this setting for buckets, and only for buckets.
+    if !settings.contains_key("search_index") {
+        return Err(no_such_bucket(name));
+    }
+    let mut change = Map::new();
+    change.extend(level.map(|level| ("default_consistency".to_owned(), json!(level.as_str()))));
+    change.extend(read_after_create.map(|value| ("read_after_create".to_owned(), json!(value))));
+    if !change.is_empty() {
+        settings = client.namespace_put(name, &change).await?;
+    }
+    let level = settings.remove("default_consistency").unwrap_or_default();
+    let is_enabled = settings.remove("read_after_create") == Some(json!(true));
+    let state = if is_enabled { "enabled" } else { "disabled" };
+    let text = format!(
+        "{}, read-after-create {state}",
+        level.as_str().unwrap_or_default()
+    );
+    context.show(
+        &json!({ "consistency": level, "read_after_create": is_enabled }),
+        &text,
+    )?;
+    Ok(Outcome::Success)
+}
+
+fn no_such_bucket(name: &str) -> CliError {
+    CliError::Input(format!("there is no bucket {name}: see `atoll bucket list`"))
+}
+
 async fn search_index(
     name: &str,
     change: Option<IndexChange>,
@@ -183,9 +236,7 @@ async fn search_index(
         return Ok(Outcome::Success);
     }
     let Some(setting) = client.namespace_get(name).await?.remove("search_index") else {
-        return Err(CliError::Input(format!(
-            "there is no bucket {name}: see `atoll bucket list`"
-        )));
+        return Err(no_such_bucket(name));
     };
     let label = if setting == true { "enabled" } else { "disabled" };
     context.show(&json!({ "search_index": setting }), label)?;

@@ -109,7 +109,7 @@ pub(crate) struct NamespacePutArgs {
     /// Fail over to the new home region even though the old one is lost, along with its
     /// unreplicated writes
     ///
-    /// Also changes the conflict policy without waiting for unreachable regions.
+    /// Also changes other settings without waiting for unreachable regions.
     #[arg(long)]
     force: bool,
 }

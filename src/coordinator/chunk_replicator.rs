@@ -127,17 +127,19 @@ impl ChunkReplicator {
         let mut regions = Vec::new();
         for peer in self.peers.iter() {
             let links = peer.links().iter();
+            let is_down = self.peers.is_down(peer);
             let mut links: Vec<(bool, Arc<dyn Connection>)> = links
+                .filter(|link| is_down || self.peers.is_responsive(link))
                 .filter_map(|link| Some((link.leads().contains(partition), link.outbound()?)))
                 .collect();
             links.sort_by_key(|(leads, _)| !leads);
             links.truncate(SOURCES_PER_REGION_MAX);
             let round_trips = links.iter().map(|(_, connection)| connection.round_trip());
             if let Some(round_trip) = round_trips.min() {
-                regions.push((round_trip, links));
+                regions.push(((is_down, round_trip), links));
             }
         }
-        regions.sort_by_key(|(round_trip, _)| *round_trip);
+        regions.sort_by_key(|(rank, _)| *rank);
         let links = regions.into_iter().flat_map(|(_, links)| links);
         sources.extend(links.map(|(_, connection)| ChunkSource::Link(connection)));
         sources

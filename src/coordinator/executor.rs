@@ -184,8 +184,24 @@ impl Executor {
         Ok(())
     }
 
+    /// Rejects a write if its namespace changed to a global level while the write was waiting.
+    fn check_level(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+        let request = execution.request;
+        if !request.is_write() || request.consistency.is_some() {
+            return Ok(());
+        }
+        let level = self.effective_level(request);
+        if level == execution.level || !level.is_some_and(Consistency::is_global) {
+            return Ok(());
+        }
+        Err(RegionError::unavailable(
+            "the namespace's default_consistency changed during the request: nothing was changed; try again",
+        ))
+    }
+
     /// Runs the steps that only the executing node needs.
     async fn prepare_locally(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+        self.check_level(execution)?;
         // The request may have waited for a resync that found no data in any region.
         if self.scope.placement.is_some() {
             self.check_restore(execution).await?;

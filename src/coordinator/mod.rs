@@ -50,6 +50,7 @@ pub(crate) mod inspector;
 pub(crate) mod kms_keys;
 pub(crate) mod local_chunks;
 mod locks;
+pub(crate) mod lookups;
 pub(crate) mod membership;
 pub(crate) mod merge_handlers;
 pub(crate) mod missed_bindings;

@@ -57,6 +57,18 @@ pub(crate) struct PeerHandler {
 }
 
 impl PeerHandler {
+    fn decode_and_count(&self, from: &PeerNode, request: &[u8]) -> Result<PeerRequest, DecodeError> {
+        let request = PeerRequest::decode(request)?;
+        let is_background = matches!(
+            request,
+            PeerRequest::Chunks(_) | PeerRequest::Status | PeerRequest::Digest
+        );
+        if from.region != self.identity.region && !is_background {
+            self.executor.forwarder.counters.cross_region_requests.increment();
+        }
+        Ok(request)
+    }
+
     fn admit_for_peer(&self, request: &Request) -> Result<Admission, RegionError> {
         if request.is_low_priority
             && let Some(shedding) = self.admitter.shed_low_priority()
@@ -182,7 +194,7 @@ impl PeerRequestHandler for PeerHandler {
     }
 
     async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError> {
-        Ok(match PeerRequest::decode(request)? {
+        Ok(match self.decode_and_count(&from, request)? {
             PeerRequest::Execute(mut request) => self.execute(from, &mut request).await,
             PeerRequest::ExecuteIn(placement, request) => {
                 encode_response(&Box::pin(self.execute_in(from, placement, request)).await)

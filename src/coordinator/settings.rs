@@ -12,9 +12,9 @@ use crate::coordinator::bindings::Bindings;
 use crate::coordinator::buckets::Buckets;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::elections::Elections;
-use crate::coordinator::execution::{Execution, Subrequests};
+use crate::coordinator::execution::{Execution, Subrequests, barrier};
 use crate::coordinator::handovers::Handovers;
-use crate::coordinator::regions::Regions;
+use crate::coordinator::regions::{RegionRoute, Regions};
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::settings_store::{SettingsStore, setting_write, store_settings};
 use crate::model::bucket::BucketRejection;
@@ -151,10 +151,49 @@ impl Settings {
             ),
             outcome_unknown: true,
         })?;
+        if change.restricts_writes() {
+            Box::pin(self.collect_earlier_writes(namespace, deadline, subrequests)).await?;
+        }
         if change.sets_object_lock() {
             self.check_not_dropped(namespace, deadline, subrequests).await?;
         }
         Ok(configured)
+    }
+
+    /// Waits until the home region has the writes that any region accepted under the previous level
+    /// or mode. `strong` reads and listings would otherwise omit those writes.
+    async fn collect_earlier_writes(
+        &self,
+        namespace: &Namespace,
+        deadline: Instant,
+        subrequests: Subrequests<'_>,
+    ) -> Result<(), RegionError> {
+        let Some(home) = self.namespaces.read(namespace, |config| config.home_region) else {
+            return Ok(());
+        };
+        let until = fraction_of(deadline, 0.9);
+        let remaining = || until.saturating_duration_since(Instant::now());
+        let collecting = async {
+            self.regions
+                .catch_up_with_all_regions(namespace, remaining(), subrequests)
+                .await?;
+            if home == self.identity.region {
+                return Ok(());
+            }
+            let mut request = barrier(namespace, None, remaining());
+            request.session = subrequests.pass_barrier(request.clone()).await?;
+            let route = RegionRoute::new(home, "the home region of the namespace");
+            let response = self.regions.execute_in(&route, &request, remaining()).await?;
+            response.result.map(drop)
+        };
+        let collected: Result<(), RegionError> = collecting.await;
+        collected.map_err(|_| RegionError::Unavailable {
+            reason: format!(
+                "the setting is in effect, but earlier writes have not all reached {home}, the home region: \
+                 repeat the request until it succeeds"
+            ),
+            outcome_unknown: true,
+        })
     }
 
     /// Checks that no region dropped a bucket before that region enforced the bucket's Object Lock.

@@ -64,6 +64,8 @@ pub const TAGS: &str = "tags";
 pub const LOCATION: &str = "location";
 /// Name of the empty document whose presence enables the search index.
 pub const SEARCH_INDEX: &str = "search_index";
+/// Name of the empty document whose presence disables read-after-create across regions.
+pub const LOCAL_MISSES: &str = "local_misses";
 
 /// The settings of a bucket. Persisted as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,13 +166,18 @@ pub enum BucketRejection {
 }
 
 impl BucketChange {
-    /// Returns the change that enables or disables the search index.
+    /// Returns the change that enables or disables the given features, or `None` if neither is given.
     #[must_use]
-    pub fn search_index(is_enabled: bool) -> Self {
-        Self::Change {
+    pub fn features(search_index: Option<bool>, read_after_create: Option<bool>) -> Option<Self> {
+        let local_misses = read_after_create.map(|is_enabled| !is_enabled);
+        let documents: BTreeMap<_, _> = [(SEARCH_INDEX, search_index), (LOCAL_MISSES, local_misses)]
+            .into_iter()
+            .filter_map(|(name, is_present)| Some((name.to_owned(), is_present?.then(String::new))))
+            .collect();
+        (!documents.is_empty()).then_some(Self::Change {
             versioning: None,
-            documents: [(SEARCH_INDEX.to_owned(), is_enabled.then(String::new))].into(),
-        }
+            documents,
+        })
     }
 
     /// Returns whether the change enables or configures Object Lock.

@@ -181,6 +181,8 @@ pub enum Mutation {
     IgnoreFallbackHubs,
     /// A secondary forwards a write without pinning its idempotency key to the primary.
     ForwardWithoutPin,
+    /// A missing object is reported without querying the other regions.
+    SkipRemoteLookup,
     /// Every region changes locks and removes versions by itself, without a majority of regions.
     DecideLocksLocally,
     /// A retention period ends according to the local clock alone.

@@ -11,6 +11,7 @@ use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::merge::MergeHandler;
 use crate::model::rate_limit::RateLimit;
+use crate::model::session::Consistency;
 use crate::model::usage::Quota;
 use crate::model::vector::VersionVector;
 
@@ -61,7 +62,7 @@ pub struct NamespaceChange {
 }
 
 /// Regions that must enforce a settings change before it is acknowledged (decision 0054).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Propagation {
     /// Best effort: unreachable regions receive the change later.
     Reachable,
@@ -90,6 +91,40 @@ impl NamespaceChange {
         self.bucket.as_deref().is_some_and(BucketChange::sets_object_lock)
     }
 
+    /// Returns whether the change sets a level or mode that forbids purely local writes, which is a
+    /// guarantee only once every region enforces it.
+    #[must_use]
+    pub fn restricts_writes(&self) -> bool {
+        // A region accepts no objects before it has received the bucket together with its level.
+        let is_new_bucket = matches!(self.bucket.as_deref(), Some(BucketChange::Create(_)));
+        !is_new_bucket && (self.global_level().is_some() || self.writes_at_home == Some(true))
+    }
+
+    fn global_level(&self) -> Option<Consistency> {
+        Consistency::parse(self.default_consistency.as_deref()?).filter(|level| level.is_global())
+    }
+
+    /// Returns the propagation that the consistency level and the write mode require.
+    fn write_propagation(&self, current: &NamespaceConfiguration) -> Propagation {
+        if !self.restricts_writes() {
+            return Propagation::Reachable;
+        }
+        let changes_level = self
+            .global_level()
+            .is_some_and(|level| level.name() != current.default_consistency);
+        let changes_mode = self.writes_at_home == Some(true) && !current.writes_at_home;
+        let moves_home = self.home_region.is_some_and(|home| home != current.home_region);
+        if changes_level || changes_mode {
+            Propagation::AllOrNothing
+        } else if moves_home {
+            // A handover that repeats the other settings does not depend on third regions.
+            Propagation::Reachable
+        } else {
+            // Some regions may not have confirmed the first attempt.
+            Propagation::All
+        }
+    }
+
     /// Returns which regions must enforce this change before it is acknowledged, given the
     /// `current` configuration.
     #[must_use]
@@ -116,9 +151,9 @@ impl NamespaceChange {
         } else if sets_versioning || sets_policy || self.sets_object_lock() {
             Propagation::AllOrNothing
         } else if sets_rules {
-            Propagation::All
+            self.write_propagation(current).max(Propagation::All)
         } else {
-            Propagation::Reachable
+            self.write_propagation(current)
         }
     }
 
@@ -186,6 +221,13 @@ impl NamespaceConfiguration {
     #[must_use]
     pub fn search_index(&self) -> Option<bool> {
         Some(self.bucket.as_ref()?.documents.contains_key(bucket::SEARCH_INDEX))
+    }
+
+    /// Returns whether other regions are queried for a missing object, or `None` if the namespace is
+    /// not a bucket.
+    #[must_use]
+    pub fn read_after_create(&self) -> Option<bool> {
+        Some(!self.bucket.as_ref()?.documents.contains_key(bucket::LOCAL_MISSES))
     }
 
     /// Returns the approximate memory that the configuration uses on each node.

@@ -45,6 +45,12 @@ impl Consistency {
         }
     }
 
+    /// Returns whether the level coordinates with other regions.
+    #[must_use]
+    pub const fn is_global(self) -> bool {
+        matches!(self, Self::GlobalQuorum | Self::Strong)
+    }
+
     /// Returns the level with the given name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {

@@ -257,6 +257,14 @@ fn render_role(page: &mut Page, peers: &PeerRegions, counters: &NodeCounters) {
     .counter("object_lock_rejections", counters.lock_rejections.get());
     page.help("Writes that this node has forwarded to a primary")
         .counter("secondary_forwarded_writes", counters.secondary_writes.get());
+    page.help("Requests received from other regions, except for replication, object data and status queries")
+        .counter("cross_region_requests", counters.cross_region_requests.get());
+    page.help("Queries to the other regions for an object that was missing locally")
+        .counter("remote_lookups", counters.remote_lookups.get());
+    page.help("Remote lookups that found the object")
+        .counter("remote_lookup_hits", counters.remote_lookup_hits.get());
+    page.help("Times that a remote lookup continued without a region that was down or slow")
+        .counter("remote_lookup_failures", counters.remote_lookup_failures.get());
     let routed = counters.placements.all().into_iter().flat_map(|(name, counts)| {
         let outcomes = [
             ("proxied", &counts.proxied),

@@ -97,6 +97,8 @@ mod upgrades_test;
 #[cfg(test)]
 mod uploads_test;
 pub mod verify;
+#[cfg(test)]
+mod visibility_test;
 pub(crate) mod wiring;
 mod worker_metrics;
 #[cfg(test)]

@@ -338,17 +338,18 @@ impl Objects {
         result
     }
 
-    /// Waits until the data of a previously written version is replicated as the bucket's
-    /// consistency level requires. This is the guarantee that [`Self::execute`] gives for a new
+    /// Waits until the data of a previously written version is replicated as `level` or the
+    /// bucket's level requires. This is the guarantee that [`Self::execute`] gives for a new
     /// write.
     pub(crate) async fn confirm_replication(
         &self,
         bucket: &Namespace,
         key: &Key,
         version: &ObjectVersion,
+        level: Option<Consistency>,
         timeout: Duration,
     ) -> Result<(), RegionError> {
-        let level = Consistency::parse(&self.namespaces.get(bucket).default_consistency);
+        let level = level.or_else(|| Consistency::parse(&self.namespaces.get(bucket).default_consistency));
         if level != Some(Consistency::GlobalQuorum) {
             return Ok(());
         }

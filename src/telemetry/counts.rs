@@ -44,6 +44,14 @@ pub struct NodeCounters {
     pub merge_failures: [Counter; MergeFailure::VARIANTS.len()],
     /// Number of reads that were sent to another replica because a replica failed.
     pub read_failovers: Counter,
+    /// Number of times that other regions were queried for a missing object.
+    pub remote_lookups: Counter,
+    /// Number of remote lookups that found the object.
+    pub remote_lookup_hits: Counter,
+    /// Number of times that a remote lookup continued without a region.
+    pub remote_lookup_failures: Counter,
+    /// Number of requests from other regions, except for replication and monitoring.
+    pub cross_region_requests: Counter,
     /// Number of writes that this node has forwarded to a primary.
     pub secondary_writes: Counter,
     /// Number of writes that a retention or legal hold rejected.

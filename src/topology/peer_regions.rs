@@ -23,6 +23,9 @@ use crate::topology::takeover::Takeover;
 
 /// Number of missed heartbeats after which a peer is considered unreachable.
 const MISSED_HEARTBEATS_MAX: u32 = 5;
+/// Minimum time without a message after which requests avoid a node. With a short heartbeat
+/// interval, a single retransmission can outlast several heartbeats.
+const UNRESPONSIVE_MS_MIN: u64 = 1500;
 
 /// The region list and the remote regions of one epoch.
 pub struct PeerEpoch {
@@ -203,6 +206,18 @@ impl PeerRegions {
     /// several intervals to tolerate a late packet.
     pub fn timeout_ms(&self) -> u64 {
         self.timeout_ms
+    }
+
+    /// Returns whether a node is connected and has sent a message recently. A connection stays open
+    /// for a while after its peer has failed.
+    pub fn is_responsive(&self, link: &Link) -> bool {
+        let timeout_ms = self.timeout_ms.max(UNRESPONSIVE_MS_MIN);
+        link.outbound().is_some() && link.is_reachable(self.clock.tick(), timeout_ms)
+    }
+
+    /// Returns whether a region has no responsive node.
+    pub fn is_down(&self, peer: &PeerRegion) -> bool {
+        !peer.links().iter().any(|link| self.is_responsive(link))
     }
 
     /// Returns the size of a majority of all voters, including the local region.

@@ -72,6 +72,7 @@ mod stalls;
 mod supervised;
 mod targets;
 mod traces;
+mod visibility;
 mod wan;
 mod workers;
 

@@ -65,7 +65,8 @@ async fn assert_one_configuration_wins(us: &Arc<Region>, path: &str) {
     for level in ["eventual", "local_quorum", "global_quorum"].repeat(4) {
         let (us, path) = (Arc::clone(us), path.to_owned());
         tasks.spawn(async move {
-            let body = format!("{{\"default_consistency\": \"{level}\"}}");
+            // Forced, because the other regions are down.
+            let body = format!("{{\"default_consistency\": \"{level}\", \"force\": true}}");
             (us.call("PUT", &path, body).await.status, level)
         });
     }

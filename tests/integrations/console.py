@@ -183,6 +183,10 @@ def pages(sandbox):
     for setting, result in (("Enable versioning", "Suspend versioning"), ("Enable search", "Disable search")):
         console.click(setting)
         console.shows(result)
+    console.click("Disable read-after-create")
+    console.click("Enable read-after-create")
+    console.submit("Change consistency", level="Strong")
+    console.shows("strong", console.page.locator("h2", has_text="Consistency"))
     console.submit("Enable logging", target="photos", prefix="logs/", date="Event time")
     console.shows("Requests are logged to")
     console.click("Disable logging")

@@ -287,7 +287,7 @@ impl Call {
             key,
             id,
         };
-        match self.read_for_policy(query, admission).await? {
+        match self.read_for_policy(attempt, query, admission).await? {
             QueryResult::Object(found) => Ok(found.filter(|found| !found.version.is_delete_marker)),
             _ => Err(RegionError::unexpected().into()),
         }
@@ -313,7 +313,7 @@ impl Call {
             inline_part: 0,
         };
         if query.is_bounded()
-            && let QueryResult::Upload(view) = self.read_for_policy(query, admission).await?
+            && let QueryResult::Upload(view) = self.read_for_policy(attempt, query, admission).await?
             && let Some((_, upload)) = view.initiated
         {
             return Ok(Some(upload));
@@ -329,6 +329,7 @@ impl Call {
     /// because the caller is not authorized yet.
     async fn read_for_policy(
         &self,
+        attempt: &AccessAttempt<'_>,
         query: ObjectQuery,
         admission: &Admission,
     ) -> Result<QueryResult, S3Error> {
@@ -337,7 +338,17 @@ impl Call {
             timeout: self.api.settings.write_timeout,
             ..Request::new(query.bucket().clone(), Action::Read(Query::Objects(query)))
         };
-        Ok(Box::pin(self.api.objects.execute(request, admission)).await?)
+        // Uploads stay local, and a bulk delete must not query other regions for each key.
+        let is_local =
+            attempt.permission() == Permission::PutObject || self.level() == Some(Consistency::Eventual);
+        let is_bulk = attempt.operation == "DeleteObjects";
+        if is_bulk && !is_local && self.api.lookups.applies(attempt.bucket, request.consistency) {
+            self.catch_up_once(attempt.bucket, admission).await;
+        }
+        if is_local || is_bulk {
+            return Ok(Box::pin(self.api.objects.execute(request, admission)).await?);
+        }
+        Ok(Box::pin(self.read_with_lookup(&request, admission)).await?)
     }
 
     /// Identifies the caller and its permissions. Sets `identity` even if the request is rejected.

@@ -18,13 +18,14 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Authorized, Call, OpenBucket, time};
+use crate::api::s3::consistency::ConsistencySettings;
 use crate::api::s3::errors::{error, not_implemented};
 use crate::api::s3::locations::{self, LOCATION_DEFAULT};
 use crate::api::s3::{acl, lock};
 use crate::auth::ANONYMOUS_ID;
 use crate::model::access::Principal;
 use crate::model::binding::{BindingState, Location};
-use crate::model::bucket::{ACL, Bucket, BucketChange, LOCATION, TAGS, Versioning};
+use crate::model::bucket::{ACL, Bucket, BucketChange, LOCAL_MISSES, LOCATION, TAGS, Versioning};
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
@@ -32,6 +33,7 @@ use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
 use crate::model::policy::{self, Permission, RequestContext};
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::{BucketSummary, QueryResult};
+use crate::model::session::Consistency;
 use crate::ports::clock::Clock as _;
 
 /// Maximum length of a location constraint. Allows any region name and still fits in a header.
@@ -54,9 +56,16 @@ fn name_taken() -> S3Error {
 }
 
 impl Call {
-    fn bucket_request(&self, bucket: &Namespace, home: Option<RegionId>, change: BucketChange) -> Request {
+    fn bucket_request(
+        &self,
+        bucket: &Namespace,
+        home: Option<RegionId>,
+        level: Option<Consistency>,
+        change: BucketChange,
+    ) -> Request {
         let change = NamespaceChange {
             home_region: home.map(Some),
+            default_consistency: level.map(|level| level.name().to_owned()),
             claims_global_name: self.api.settings.s3_global_names
                 && matches!(change, BucketChange::Create(_)),
             bucket: Some(Box::new(change)),
@@ -72,9 +81,10 @@ impl Call {
         name: &Namespace,
         selected: Option<(BindingState, Location)>,
         bucket: &Bucket,
+        level: Option<Consistency>,
     ) -> Result<(), RegionError> {
         let (router, context) = (&self.api.placements, &self.authorized().context);
-        let request = |home| self.bucket_request(name, home, BucketChange::Create(bucket.clone()));
+        let request = |home| self.bucket_request(name, home, level, BucketChange::Create(bucket.clone()));
         let location = selected.as_ref().and_then(|(_, location)| *location);
         if let Some((state, _)) = selected {
             router
@@ -124,7 +134,7 @@ impl Call {
     }
 
     async fn change_bucket(&self, bucket: &Namespace, change: BucketChange) -> Result<(), RegionError> {
-        let request = self.bucket_request(bucket, None, change);
+        let request = self.bucket_request(bucket, None, None, change);
         let configured = self.execute(&self.authorized().context, request).await;
         configured.map(|_| ())
     }
@@ -160,13 +170,17 @@ fn location_constraint(configuration: Option<CreateBucketConfiguration>) -> Resu
     Ok(location)
 }
 
-/// Returns the location and the tags of a new bucket. Tags require `s3:PutBucketTagging`.
+/// Returns the documents of a new bucket. Tags require `s3:PutBucketTagging`.
 fn initial_documents(
     call: &Call,
     name: &Namespace,
     location: Option<&str>,
+    consistency: ConsistencySettings,
 ) -> Result<BTreeMap<String, String>, S3Error> {
     let mut documents = BTreeMap::new();
+    if consistency.read_after_create == Some(false) {
+        documents.insert(LOCAL_MISSES.to_owned(), String::new());
+    }
     if let Some(location) = location {
         documents.insert(LOCATION.to_owned(), location.to_owned());
     }
@@ -192,6 +206,7 @@ pub(super) async fn create(
         return Err(name_taken());
     }
     let location = location_constraint(input.create_bucket_configuration)?;
+    let consistency = ConsistencySettings::for_new_bucket(call)?;
     let mut selected = None;
     if api.placements.is_used() {
         let state = api.placements.state(&name).await?;
@@ -203,18 +218,20 @@ pub(super) async fn create(
         created: api.clock.now(),
         versioning: Versioning::Off,
         owner: owner_of(caller.principal),
-        documents: initial_documents(call, &name, location.as_deref())?,
+        documents: initial_documents(call, &name, location.as_deref(), consistency)?,
     };
     acl::init_bucket(call, (&name, &mut bucket), input.object_ownership.as_ref())?;
     if input.object_lock_enabled_for_bucket == Some(true) {
         lock::init_bucket(call, &name, &mut bucket)?;
     }
-    match Box::pin(call.create_bucket(&name, selected, &bucket)).await {
+    match Box::pin(call.create_bucket(&name, selected, &bucket, consistency.level)).await {
         Ok(()) => {}
         Err(RegionError::Conflict(_)) if call.resolve_bucket(name.clone(), &input.bucket) != name => {
             return Err(name_taken());
         }
         Err(conflict @ RegionError::Conflict(_)) => {
+            let has_new_settings =
+                bucket.has_object_lock() || consistency.differ_from(&api.namespaces.get(&name));
             // The conflicting bucket may not have reached this region yet.
             let existing = call.existing_bucket(name).await.ok_or(conflict)?;
             if existing.owner != bucket.owner {
@@ -226,8 +243,8 @@ pub(super) async fn create(
                 return Err(error(S3ErrorCode::BucketAlreadyExists, detail));
             }
             // In us-east-1, S3 lets the owner re-create a bucket without an error. Tools rely on
-            // this. A success must not suggest that Object Lock was enabled.
-            if location.is_some() || bucket.has_object_lock() || existing.documents.contains_key(LOCATION) {
+            // this. A success must not suggest that a setting was applied.
+            if location.is_some() || has_new_settings || existing.documents.contains_key(LOCATION) {
                 let detail = "the bucket that you tried to create already exists, and you own it";
                 return Err(error(S3ErrorCode::BucketAlreadyOwnedByYou, detail));
             }

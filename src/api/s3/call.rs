@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use s3s::dto::Timestamp;
 use s3s::{S3Error, S3ErrorCode};
+use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::Admission;
@@ -83,6 +84,8 @@ pub(super) struct Call {
     pub(super) bucket_tags: OnceLock<String>,
     /// Extends the timeouts of a bulk request, whose steps compete with each other.
     pub(super) bulk_deadline: OnceLock<Instant>,
+    /// Set once a bulk delete has caught up with the other regions.
+    pub(super) caught_up: OnceCell<()>,
     pub(super) trail: Mutex<Trail>,
     /// Limits the policy evaluation work for the request. Shared by all of its access checks,
     /// including the check for each key of a bulk delete.
@@ -155,6 +158,7 @@ impl Call {
             document: OnceLock::new(),
             bucket_tags: OnceLock::new(),
             bulk_deadline: OnceLock::new(),
+            caught_up: OnceCell::new(),
             trail: Mutex::default(),
             policy_budget: PolicyBudget::default(),
             recheck_budget: PolicyBudget::default(),
@@ -299,8 +303,8 @@ impl Call {
         // Reads at `eventual` must work even if the region's other nodes are unreachable. All other
         // requests may depend on those nodes.
         let needs_other_nodes = || {
-            !self.head.method.is_safe()
-                || api.namespaces.get(&name).default_consistency != Consistency::Eventual.name()
+            let default = || Consistency::parse(&api.namespaces.get(&name).default_consistency);
+            !self.head.method.is_safe() || self.level().or_else(default) != Some(Consistency::Eventual)
         };
         let may_be_stale = !api.groups.has_current_configurations() && needs_other_nodes();
         if settings.is_none() || may_be_stale {
@@ -356,7 +360,7 @@ impl Call {
     ) -> Result<Request, RegionError> {
         let authorized = self.authorized();
         let request = Request {
-            consistency: request.consistency.filter(|level| *level == Consistency::Strong),
+            consistency: self.level_for(&request)?,
             timeout: self.step_timeout(),
             trace: self.trace,
             principal: authorized.caller.principal,
@@ -371,14 +375,17 @@ impl Call {
         Ok(request)
     }
 
-    /// Runs an object query at the bucket's consistency level.
+    /// Runs an object query at the request's consistency level.
     pub(super) async fn query(
         &self,
         bucket: &OpenBucket,
         query: ObjectQuery,
     ) -> Result<QueryResult, S3Error> {
         let request = bucket.request(Action::Read(Query::Objects(query)));
-        Ok(self.execute(&bucket.context, request).await?)
+        let request = self.on_behalf(&bucket.context, request)?;
+        Ok(self
+            .read_with_lookup(&request, &self.authorized().admission)
+            .await?)
     }
 
     /// Returns version `id` of an object, or the current version. The result may be a delete

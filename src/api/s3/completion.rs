@@ -454,7 +454,7 @@ async fn replay_completion(
     objects.join(&destination, &parts, admission).await?;
     // This write is a no-op, but waits for other regions as the original write did.
     write_parts(call, bucket, key, Vec::new(), vec![row(&input.upload_id, 0)?]).await?;
-    let confirming = objects.confirm_replication(&bucket.name, key, &current.version, timeout);
+    let confirming = objects.confirm_replication(&bucket.name, key, &current.version, call.level(), timeout);
     Box::pin(confirming).await?;
     let object = (key.as_str(), current.version.size, &current.tags[..]);
     let expiration = lifecycle::expiration_header(bucket, object, current.written.hlc.wall());

@@ -15,7 +15,7 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 use crate::api::s3::call::{Call, OpenBucket};
 use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request, malformed_xml};
 use crate::api::s3::xml::{from_xml, to_xml};
-use crate::api::s3::{lifecycle, tags};
+use crate::api::s3::{consistency, lifecycle, tags};
 use crate::model::{bucket, limits};
 
 /// Size of a bucket configuration document above which a request yields to other tasks before
@@ -172,7 +172,8 @@ pub(super) async fn set_lifecycle(
 }
 
 pub(super) async fn tagging(call: &Call) -> S3Result<S3Response<GetBucketTaggingOutput>> {
-    let stored: Tagging = from_xml(&call.document(Document::Tags).await?)?;
+    let mut stored: Tagging = from_xml(&call.document(Document::Tags).await?)?;
+    consistency::refresh_tags(&mut stored.tag_set, &call.api.namespaces.get(call.bucket_name()?));
     Ok(S3Response::new(GetBucketTaggingOutput {
         tag_set: stored.tag_set,
     }))
@@ -180,7 +181,7 @@ pub(super) async fn tagging(call: &Call) -> S3Result<S3Response<GetBucketTagging
 
 pub(super) async fn set_tagging<T: Default>(call: &Call, tagging: Tagging) -> S3Result<S3Response<T>> {
     tags::validate(tagging.tag_set.clone(), tags::BUCKET_TAGS_MAX)?;
-    call.set_document(Document::Tags, Some(to_xml(&tagging)?)).await?;
+    consistency::store_tags(call, &tagging).await?;
     Ok(S3Response::new(T::default()))
 }
 

@@ -30,6 +30,7 @@ mod chunked;
 mod combined;
 mod completion;
 mod conditions;
+mod consistency;
 mod copy;
 mod corrections;
 mod cors;
@@ -120,6 +121,7 @@ use s3s::service::S3ServiceBuilder;
 use tracing::Instrument as _;
 
 use crate::api::endpoints::Verb;
+use crate::api::headers::ATOLL_CONSISTENCY;
 use crate::api::placements::Routed;
 use crate::api::s3::state::S3Api;
 use crate::api::{ObservedRequest, RequestKind, traces};
@@ -242,6 +244,7 @@ async fn respond(call: &Arc<Call>) -> Response<Body> {
 /// Rejects unsafe requests before they reach s3s. For a form upload, also reads the form fields.
 async fn prepare(call: &Call) -> S3Result<()> {
     guard::check(&call.head)?;
+    consistency::requested_level(&call.head.headers)?;
     match forms::is_form(&call.head) {
         true => forms::read(call).await,
         false => Ok(()),
@@ -323,6 +326,9 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
     if is_rejected && !headers.contains_key(header::CONTENT_TYPE) {
         // s3s omits `Content-Type` from errors that have custom headers.
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
+    }
+    if let Some(level) = call.level().filter(|_| !is_rejected) {
+        headers.insert(&ATOLL_CONSISTENCY, HeaderValue::from_static(level.name()));
     }
     // A proxied response keeps the ID under which the member has logged the request.
     headers.entry("x-amz-request-id").or_insert(id);

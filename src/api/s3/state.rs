@@ -10,6 +10,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::scope::EngineScope;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::kms_keys::KmsKeys;
+use crate::coordinator::lookups::RemoteLookups;
 use crate::coordinator::placements::PlacementRouter;
 use crate::coordinator::regions::Regions;
 use crate::coordinator::replicas::Replicas;
@@ -38,6 +39,7 @@ pub(crate) struct S3Api {
     pub(crate) regions: Arc<Regions>,
     pub(crate) kms_keys: Arc<KmsKeys>,
     pub(crate) replicas: Arc<Replicas>,
+    pub(crate) lookups: RemoteLookups,
     pub(crate) objects: Objects,
     pub(crate) access_logs: AccessLogBuffer,
     pub(crate) tracer: Arc<Tracer>,

@@ -1,10 +1,23 @@
 //! Client methods that administer namespaces.
 
-use hyper::Method;
+use hyper::{HeaderMap, Method};
 use serde_json::{Map, Value};
 
 use super::types::Namespaces;
 use super::{Client, ClientError, Request, RequestPath};
+use crate::cli::error::note;
+
+/// Reports the regions in which a namespace change may not be in effect yet.
+fn note_unreachable(headers: &HeaderMap) {
+    if let Some(regions) = headers
+        .get("atoll-unreachable")
+        .and_then(|value| value.to_str().ok())
+    {
+        note(&format!(
+            "the change takes effect in these regions only once they are reachable: {regions}"
+        ));
+    }
+}
 
 impl Client {
     /// Returns a namespace's configuration, or the defaults if it was never configured.
@@ -22,8 +35,10 @@ impl Client {
     ) -> Result<Map<String, Value>, ClientError> {
         let path = RequestPath::new("/v1/data").segment(namespace)?;
         let request = Request::json(Method::PUT, path, change);
-        self.send_json(request, &format!("configure namespace {namespace}"))
-            .await
+        let operation = || format!("configure namespace {namespace}");
+        let response = self.send(request, &operation).await?;
+        note_unreachable(&response.headers);
+        self.parse(&response.body, &operation)
     }
 
     /// Drops a namespace or a whole tenant.
@@ -40,7 +55,8 @@ impl Client {
         );
         request.set_header("idempotency-key", Some(idempotency_key))?;
         let operation = || format!("drop namespace {namespace}");
-        self.send(request, &operation).await.map(drop)
+        note_unreachable(&self.send(request, &operation).await?.headers);
+        Ok(())
     }
 
     /// Lists the namespaces and their usage.

@@ -12,6 +12,7 @@ use crate::api::v1::auth::throttle::SignInThrottle;
 use crate::api::{ApiService, DOCUMENT, NativeApi, RenderMetrics, RequestObserver, region_header};
 use crate::catalog::key_usage::RateLimiter;
 use crate::config::ClusterConfig;
+use crate::coordinator::lookups::RemoteLookups;
 use crate::erasure::Erasures;
 use crate::model::lifecycle::Day;
 use crate::model::limits;
@@ -149,6 +150,7 @@ pub(crate) fn build(
         regions: Arc::clone(&coordinator.regions),
         kms_keys: Arc::clone(&coordinator.kms_keys),
         replicas: Arc::clone(&coordinator.replicas),
+        lookups: remote_lookups(node, coordinator),
         objects,
         access_logs: AccessLogBuffer::new(&config.objects, Arc::clone(&node.counters)),
         tracer: Arc::clone(&node.tracer),
@@ -166,6 +168,14 @@ pub(crate) fn build(
         health,
     };
     ApiService::new(native, s3)
+}
+
+fn remote_lookups(node: &Handles, coordinator: &Coordinator) -> RemoteLookups {
+    RemoteLookups {
+        executor: Arc::clone(&coordinator.executor),
+        peers: Arc::clone(&node.peers),
+        counters: Arc::clone(&node.counters),
+    }
 }
 
 pub(crate) fn rate_limiter(node: &Handles) -> RateLimiter {

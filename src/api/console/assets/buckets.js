@@ -91,6 +91,18 @@ async function bucketList() {
   );
 }
 
+const consistencyField = (value) =>
+  field("level", "Consistency", {
+    value,
+    options: {
+      local_quorum: "Local quorum (default)",
+      strong: "Strong",
+      global_quorum: "Global quorum",
+      eventual: "Eventual",
+    },
+    hint: "Strong behaves like Amazon S3 in every region, but each request needs the home region.",
+  });
+
 function createBucket() {
   const nameField = field("bucket", "Name", {
     required: true,
@@ -98,14 +110,17 @@ function createBucket() {
   });
   dialog(
     "Create bucket",
-    [nameField, placementField()],
-    async ({ bucket, placement }) => {
+    [nameField, placementField(), consistencyField("local_quorum")],
+    async ({ bucket, placement, level }) => {
       // CreateBucket also succeeds if the caller already owns the bucket. Listing may be denied.
       const existing = await getXml({}, { prefix: bucket }).catch(() => null);
       if (all(existing, "Bucket").some((entry) => text(entry, "Name") === bucket))
         throw new Error(`The bucket ${bucket} already exists. Choose another name.`);
       const location = xml("CreateBucketConfiguration", xml("LocationConstraint", placement));
-      await (placement ? sendXml("PUT", { bucket }, {}, location) : s3("PUT", { bucket }));
+      const headers = { "Atoll-Consistency": level };
+      await (placement
+        ? sendXml("PUT", { bucket }, {}, location, headers)
+        : s3("PUT", { bucket }, { headers }));
       go("buckets", { bucket });
     },
     { label: "Create" },
@@ -389,13 +404,18 @@ function settings({ bucket }) {
   const setVersioning = (status) => () =>
     sendXml("PUT", { bucket }, query, xml("VersioningConfiguration", xml("Status", status)));
   return live(async () => {
-    const [configuration, logging, { search_index }, lock] = await Promise.all([
+    const [configuration, logging, namespace, lock] = await Promise.all([
       getXml({ bucket }, query),
       getXml({ bucket }, { logging: true }),
       get(url),
       lockConfiguration(bucket),
     ]);
     const versioning = text(configuration, "Status").toLowerCase() || "off";
+    const { search_index, default_consistency, read_after_create } = namespace;
+    const changeLevel = () =>
+      dialog("Change consistency", consistencyField(default_consistency), ({ level }) =>
+        put(url, { json: { default_consistency: level } }),
+      );
     const logTarget = text(logging, "TargetBucket");
     return [
       setting(
@@ -407,6 +427,20 @@ function settings({ bucket }) {
         "Keeps the previous version when an object is overwritten or deleted.",
       ),
       bucketLock(bucket, lock, versioning === "enabled"),
+      setting(
+        "Consistency",
+        default_consistency,
+        button("Change consistency", changeLevel),
+        "Tools that lock by listing objects, such as restic, need strong when they run in several regions.",
+      ),
+      setting(
+        "Read-after-create",
+        read_after_create ? "enabled" : "off",
+        button(`${read_after_create ? "Disable" : "Enable"} read-after-create`, () =>
+          put(url, { json: { read_after_create: !read_after_create } }),
+        ),
+        "Queries the other regions before an object is reported as missing.",
+      ),
       setting(
         "Search index",
         search_index ? "enabled" : "off",

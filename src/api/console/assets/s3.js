@@ -60,9 +60,9 @@ export function xml(name, ...children) {
   return element;
 }
 
-export const sendXml = (method, resource, query, root) =>
+export const sendXml = (method, resource, query, root, headers) =>
   s3(method, resource, {
     query,
     body: new XMLSerializer().serializeToString(root),
-    headers: { "Content-Type": "application/xml" },
+    headers: { "Content-Type": "application/xml", ...headers },
   });

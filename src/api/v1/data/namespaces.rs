@@ -17,7 +17,7 @@ use utoipa::ToSchema;
 use crate::api::body::{self, double_option};
 use crate::api::endpoints::Verb::{Delete, Get, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
-use crate::api::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION};
+use crate::api::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, ATOLL_UNREACHABLE};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
@@ -125,6 +125,10 @@ struct NamespaceSettings {
     /// Whether the bucket can be searched. Omitted if the namespace is not a bucket.
     #[serde(skip_serializing_if = "Option::is_none")]
     search_index: Option<bool>,
+    /// Whether other regions are queried before an object is reported as missing. Omitted if the
+    /// namespace is not a bucket.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    read_after_create: Option<bool>,
     /// The placement that stores the namespace. Omitted if all regions store it.
     #[serde(skip_serializing_if = "Option::is_none")]
     placement: Option<String>,
@@ -220,6 +224,11 @@ struct NamespaceSettingsChange {
     #[schema(value_type = Option<bool>)]
     #[serde(deserialize_with = "double_option")]
     search_index: Option<Option<bool>>,
+    /// Whether an existing bucket queries other regions before it reports an object as missing. Null
+    /// resets it to true.
+    #[schema(value_type = Option<bool>)]
+    #[serde(deserialize_with = "double_option")]
+    read_after_create: Option<Option<bool>>,
     /// The placement that stores the namespace, or `global` for all regions. Can change only while
     /// the namespace has no data and no bucket. Earlier settings do not move. Null is ignored.
     #[schema(example = "eu")]
@@ -230,7 +239,7 @@ struct NamespaceSettingsChange {
     #[serde(deserialize_with = "double_option")]
     placements: Option<Option<Vec<String>>>,
     /// Moves the home region even if the old one is lost. The new home region will not see `strong`
-    /// writes that were acknowledged but not yet replicated. Also changes `conflict_policy` without
+    /// writes that were acknowledged but not yet replicated. Also changes other settings without
     /// waiting for unreachable regions.
     force: bool,
 }
@@ -250,6 +259,7 @@ impl NamespaceSettings {
             placements: (name.is_whole_tenant() && !allowed.is_empty()).then(|| names.collect()),
             conflict_policy: namespace::format_policy(&configuration),
             search_index: configuration.search_index(),
+            read_after_create: configuration.read_after_create(),
             home_region: configuration.home_region.map(|region| region.to_string()),
             mode: configuration
                 .writes_at_home
@@ -297,6 +307,8 @@ impl TryFrom<NamespaceSettingsChange> for NamespaceChange {
                 Consistency::names()
             )));
         }
+        let search_index = change.search_index.map(|value| value == Some(true));
+        let read_after_create = change.read_after_create.map(|value| value != Some(false));
         let burst = change.burst.map_or(0, NonZeroU32::get);
         let limit = |rate: Option<NonZeroU32>| RateLimit::new(rate?.get(), burst);
         Ok(Self {
@@ -311,9 +323,7 @@ impl TryFrom<NamespaceSettingsChange> for NamespaceChange {
             quota_records: change.quota_records,
             quota_bytes: change.quota_bytes,
             limit: change.rate.map(limit),
-            bucket: change
-                .search_index
-                .map(|value| Box::new(BucketChange::search_index(value == Some(true)))),
+            bucket: BucketChange::features(search_index, read_after_create).map(Box::new),
             is_forced: change.force,
         })
     }
@@ -463,7 +473,22 @@ async fn render(
     let headers = rendered.headers_mut();
     headers.insert(&ATOLL_CONSISTENCY, HeaderValue::from_static(level.name()));
     headers.insert(&ATOLL_SESSION, token_header(&api.sessions, http.headers, session));
+    if !request.is_read()
+        && let Some(regions) = unreachable_regions(api)
+    {
+        headers.insert(&ATOLL_UNREACHABLE, regions);
+    }
     Ok(rendered)
+}
+
+/// Returns the value of `Atoll-Unreachable`, or `None` if all regions are reachable.
+fn unreachable_regions(api: &DataApi) -> Option<HeaderValue> {
+    let peers = &api.executor.settings.regions.peers;
+    let down = peers.voters().iter().filter(|peer| peers.is_down(peer));
+    let names: Vec<String> = down.map(|peer| peer.region().to_string()).collect();
+    HeaderValue::try_from(names.join(", "))
+        .ok()
+        .filter(|value| !value.is_empty())
 }
 
 /// Whether the caller's policy, if there is one, allows reading the settings of `namespace`.

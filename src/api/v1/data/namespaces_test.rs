@@ -57,11 +57,11 @@ async fn omitted_settings_are_kept_and_null_resets() {
     // Each change, with the expected settings afterward in response field order.
     for (change, expected) in [
         (
-            json!({"mode": "home_writes"}),
+            json!({"mode": "home_writes", "force": true}),
             json!(["siblings", "us-east", "home_writes", "eventual"]),
         ),
         (
-            json!({"default_consistency": "strong"}),
+            json!({"default_consistency": "strong", "force": true}),
             json!(["siblings", "us-east", "home_writes", "strong"]),
         ),
         (
@@ -120,7 +120,7 @@ async fn request_can_override_an_unattainable_default_consistency() {
         ("global_quorum", 504, "timeout"),
         ("strong", 400, "invalid_request"),
     ] {
-        let body = json!({"default_consistency": level}).to_string();
+        let body = json!({"default_consistency": level, "force": true}).to_string();
         server.body("PUT /v1/data/shop", body).await.expect(200);
         let headers = [("Atoll-Timeout-Ms", "20")];
         let response = server.send("PUT /v1/data/shop/registers/k", &headers, "x").await;

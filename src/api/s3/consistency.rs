@@ -1,0 +1,226 @@
+//! Consistency on the S3 port: the `Atoll-Consistency` header, the bucket tags that select a bucket's
+//! guarantees, and reads that include new objects from other regions (decision 0103).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::http::{HeaderMap, Method};
+use s3s::dto::{Tag, Tagging};
+use s3s::{S3Error, S3ErrorCode};
+
+use crate::admission::Admission;
+use crate::api::headers::ATOLL_CONSISTENCY;
+use crate::api::s3::call::{Call, OpenBucket};
+use crate::api::s3::errors::{error, invalid_argument};
+use crate::api::s3::xml::{from_xml, to_xml};
+use crate::coordinator::lookups::is_miss;
+use crate::model::access::Principal;
+use crate::model::bucket::{BucketChange, LOCAL_MISSES, ObjectQuery, TAGS};
+use crate::model::errors::RegionError;
+use crate::model::ids::{Key, Namespace};
+use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
+use crate::model::policy::Permission;
+use crate::model::request::{Action, Query, Request};
+use crate::model::results::QueryResult;
+use crate::model::session::Consistency;
+
+const LEVEL_TAG: &str = "atoll:consistency";
+const READ_AFTER_CREATE_TAG: &str = "atoll:read-after-create";
+
+/// Timeout for the read that precedes a delete. A staleness bound must not delay writes for long.
+const PRESENCE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Parses the `Atoll-Consistency` header.
+///
+/// # Errors
+/// 400 if the level is unknown.
+pub(super) fn requested_level(headers: &HeaderMap) -> Result<Option<Consistency>, S3Error> {
+    let Some(value) = headers.get(&ATOLL_CONSISTENCY) else {
+        return Ok(None);
+    };
+    let level = value.to_str().ok().and_then(Consistency::parse);
+    let invalid = || {
+        invalid_argument(format!(
+            "Atoll-Consistency must be one of {}",
+            Consistency::names()
+        ))
+    };
+    level.map(Some).ok_or_else(invalid)
+}
+
+/// The bucket settings that a request selects. `None` leaves a setting unchanged.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct ConsistencySettings {
+    pub(super) level: Option<Consistency>,
+    pub(super) read_after_create: Option<bool>,
+}
+
+impl ConsistencySettings {
+    /// Returns the settings of a CreateBucket request. A tag takes precedence over the header.
+    pub(super) fn for_new_bucket(call: &Call) -> Result<Self, S3Error> {
+        let mut settings = match call.bucket_tags.get() {
+            Some(document) => Self::from_tags(&from_xml::<Tagging>(document)?.tag_set)?,
+            None => Self::default(),
+        };
+        settings.level = settings.level.or(call.level());
+        Ok(settings)
+    }
+
+    fn from_tags(tags: &[Tag]) -> Result<Self, S3Error> {
+        let invalid = |name: &str, values: &str| {
+            error(
+                S3ErrorCode::InvalidTag,
+                format!("the tag {name} must be one of {values}"),
+            )
+        };
+        let mut settings = Self::default();
+        for tag in tags {
+            let value = tag.value.as_deref().unwrap_or_default();
+            match tag.key.as_deref() {
+                Some(LEVEL_TAG) => {
+                    let level = Consistency::parse(value);
+                    settings.level = Some(level.ok_or_else(|| invalid(LEVEL_TAG, &Consistency::names()))?);
+                }
+                Some(READ_AFTER_CREATE_TAG) => {
+                    let parsed = value.parse::<bool>();
+                    let is_enabled = parsed.map_err(|_| invalid(READ_AFTER_CREATE_TAG, "true, false"))?;
+                    settings.read_after_create = Some(is_enabled);
+                }
+                _ => {}
+            }
+        }
+        Ok(settings)
+    }
+
+    /// Returns whether applying the settings would change `current`.
+    pub(super) fn differ_from(self, current: &NamespaceConfiguration) -> bool {
+        self.level
+            .is_some_and(|level| level.name() != current.default_consistency)
+            || self
+                .read_after_create
+                .is_some_and(|wanted| Some(wanted) != current.read_after_create())
+    }
+}
+
+/// Replaces the values of the consistency tags with the settings in effect, which the native API can
+/// also change.
+pub(super) fn refresh_tags(tags: &mut [Tag], current: &NamespaceConfiguration) {
+    for tag in tags {
+        match tag.key.as_deref() {
+            Some(LEVEL_TAG) => tag.value = Some(current.default_consistency.clone()),
+            Some(READ_AFTER_CREATE_TAG) => {
+                tag.value = current
+                    .read_after_create()
+                    .map(|is_enabled| is_enabled.to_string());
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Stores a bucket's tags, atomically with the settings that they select.
+///
+/// # Errors
+/// 403 if a setting would change and the caller does not have `s3:PutBucketPolicy`.
+pub(super) async fn store_tags(call: &Call, tagging: &Tagging) -> Result<(), S3Error> {
+    let settings = ConsistencySettings::from_tags(&tagging.tag_set)?;
+    let bucket = call.bucket().await?;
+    if settings.differ_from(&call.api.namespaces.get(&bucket.name)) {
+        call.require(Permission::PutBucketPolicy, (&bucket.name, None), &bucket.context)?;
+    }
+    let mut documents = BTreeMap::from([(TAGS.to_owned(), Some(to_xml(tagging)?))]);
+    if let Some(is_enabled) = settings.read_after_create {
+        documents.insert(LOCAL_MISSES.to_owned(), (!is_enabled).then(String::new));
+    }
+    let change = NamespaceChange {
+        default_consistency: settings.level.map(|level| level.name().to_owned()),
+        bucket: Some(Box::new(BucketChange::Change {
+            versioning: None,
+            documents,
+        })),
+        ..NamespaceChange::default()
+    };
+    let request = Request::new(bucket.name.clone(), Action::Configure(change, None));
+    call.execute(&bucket.context, request).await?;
+    Ok(())
+}
+
+impl Call {
+    /// Returns the level that the client requested. An invalid level has already been rejected.
+    pub(super) fn level(&self) -> Option<Consistency> {
+        requested_level(&self.head.headers).ok().flatten()
+    }
+
+    /// Returns the level at which to execute `request`, or `None` for the bucket's default.
+    pub(super) fn level_for(&self, request: &Request) -> Result<Option<Consistency>, RegionError> {
+        let requested = self.level().filter(|_| request.accesses_records());
+        // A conditional write runs at `strong`, and takes its durability from the bucket.
+        if requested == Some(Consistency::GlobalQuorum)
+            && matches!(&request.action, Action::Write(transaction) if transaction.is_conditional())
+            && self.api.namespaces.get(&request.namespace).default_consistency
+                != Consistency::GlobalQuorum.name()
+        {
+            return Err(RegionError::Invalid(
+                "a conditional write cannot select global_quorum: omit Atoll-Consistency, or make \
+                 global_quorum the bucket's level"
+                    .to_owned(),
+            ));
+        }
+        Ok(request
+            .consistency
+            .filter(|level| *level == Consistency::Strong)
+            .or(requested))
+    }
+
+    /// Executes an authorized read. If it misses an object, also queries the other regions.
+    pub(super) async fn read_with_lookup(
+        &self,
+        read: &Request,
+        admission: &Admission,
+    ) -> Result<QueryResult, RegionError> {
+        let lookups = &self.api.lookups;
+        let result = Box::pin(self.api.objects.execute(read.clone(), admission)).await?;
+        if !is_miss(read, &result) || !lookups.applies(&read.namespace, read.consistency) {
+            return Ok(result);
+        }
+        Ok(lookups.find(read, admission).await?.unwrap_or(result))
+    }
+
+    /// Catches up with the other regions, unless this request has already done so.
+    pub(super) async fn catch_up_once(&self, bucket: &Namespace, admission: &Admission) {
+        let catch_up = || Box::pin(self.api.lookups.catch_up(bucket, admission));
+        self.caught_up.get_or_init(catch_up).await;
+    }
+
+    /// Tries to fetch an object that a write is about to delete or compare, unless this region has it.
+    /// The write then follows the object's creation, even if the creating region's clock is ahead.
+    pub(super) async fn pull_if_missing(&self, bucket: &OpenBucket, key: &Key) {
+        let lookups = &self.api.lookups;
+        if !lookups.applies(&bucket.name, self.level()) || self.caught_up.initialized() {
+            return;
+        }
+        let admission = &self.authorized().admission;
+        let query = ObjectQuery::Version {
+            bucket: bucket.name.clone(),
+            key: key.clone(),
+            id: None,
+        };
+        let mut read = Request {
+            timeout: PRESENCE_TIMEOUT,
+            // The caller may have no permission to read, and does not receive the result.
+            principal: Principal::Operator,
+            ..Request::new(bucket.name.clone(), Action::Read(Query::Objects(query)))
+        };
+        let local = Box::pin(lookups.executor.execute(&read, admission)).await.result;
+        if !local.is_ok_and(|output| is_miss(&read, &output.value)) {
+            return;
+        }
+        // DeleteObjects catches up once for all of its keys.
+        if self.head.method == Method::POST {
+            return self.catch_up_once(&bucket.name, admission).await;
+        }
+        read.timeout = self.api.settings.write_timeout;
+        // On failure, the write is concurrent with the creation, as it is during a partition.
+        let _ = lookups.find(&read, admission).await;
+    }
+}

@@ -34,7 +34,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 49] = [
+const SCENARIOS: [Scenario; 50] = [
     Scenario {
         name: "day-long-partition",
         description: "a region is partitioned for 24 hours under load: queues and memory stay bounded, \
@@ -267,6 +267,12 @@ const SCENARIOS: [Scenario; 49] = [
         must_reach: &["crash during a multi-partition snapshot"],
     },
     Scenario {
+        name: "retries-across-home-moves",
+        description: "the home region moves between the attempts of strong writes, which apply once",
+        mix: retries_across_home_moves,
+        must_reach: &["home handed over", "retry returned the outcome of another region"],
+    },
+    Scenario {
         name: "secondary-takeover",
         description: "a secondary changes its primary, takes over and hands back: retries apply once",
         mix: || crate::secondaries::mix(1, 1),
@@ -399,6 +405,23 @@ fn long_mix(seed: u64, think_time: Duration) -> Mix {
         settle_time: Duration::from_secs(600),
         ..Mix::draw(seed)
     }
+}
+
+/// Returns parameters with frequent handovers, and with clients that often disconnect and retry.
+fn retries_across_home_moves() -> Mix {
+    let mut mix = Mix::draw(0);
+    mix.regions = 3;
+    mix.delay_ms = (20, 30);
+    mix.loss_permille = 0;
+    mix.faults = Faults::default();
+    mix.workload.clients = 8;
+    mix.workload.think_time = Duration::from_millis(50);
+    mix.workload.strong = 20;
+    mix.workload.handovers = 100;
+    mix.workload.home_crash_percent = 0;
+    mix.workload.keyed_percent = 100;
+    mix.workload.disconnect_percent = 30;
+    mix
 }
 
 /// Returns a fixed three-node run with the production Raft log retention.

@@ -98,11 +98,8 @@ impl Client {
             TIMEOUT
         };
         let is_write = plan.parts.iter().all(|(_, action)| action.is_write());
-        let is_keyed = is_write
-            && self.workload.keyed_percent > 0
-            && self.dice.percent(self.workload.keyed_percent)
-            // A retry that reaches a new home region would be executed as a separate write.
-            && (guarantee != Guarantee::Home || self.workload.handovers == 0);
+        let is_keyed =
+            is_write && self.workload.keyed_percent > 0 && self.dice.percent(self.workload.keyed_percent);
         let pending = PendingRequest {
             key: is_keyed.then(|| format!("operation-{}", ids[0].0)),
             region: state.region,

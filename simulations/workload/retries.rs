@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use atoll::model::ids::RegionId;
+use atoll::model::record::Version;
 use axum::http::{HeaderValue, Response};
 use bytes::Bytes;
 
@@ -151,6 +152,13 @@ impl Client {
         }
         if responses::header(response, "idempotent-replayed") == Some("true") {
             self.reached("retry returned the first outcome");
+            let version =
+                responses::header(response, "atoll-version").and_then(|text| text.parse::<Version>().ok());
+            if let Some(version) = version.filter(|version| Some(version.region) != state.served_by) {
+                // The checkers need the region that committed the write.
+                state.served_by = Some(version.region);
+                self.reached("retry returned the outcome of another region");
+            }
         }
     }
 

@@ -96,12 +96,15 @@ pub(crate) fn rejected(rejection: &WriteRejection) -> Problem {
                 .with("committed_locally", Value::from(false))
                 .retry_after(1)
         }
+        WriteRejection::Pinned(_) => Problem::from(RegionError::Unavailable {
+            reason: rejection.to_string(),
+            outcome_unknown: true,
+        }),
         WriteRejection::Bounded(BoundedRejection::Exists)
         | WriteRejection::CounterOverflow(_)
         | WriteRejection::TooManySiblings { .. }
         | WriteRejection::Locked(_)
-        | WriteRejection::ReleaseRequired
-        | WriteRejection::Pinned(_) => Problem::new(Code::Conflict, rejection.to_string()),
+        | WriteRejection::ReleaseRequired => Problem::new(Code::Conflict, rejection.to_string()),
     }
 }
 

@@ -195,7 +195,7 @@ const DATA_HEADERS: &[Parameter] = &[
     Text(
         "Atoll-Expect-Region",
         "Any other region that receives the request rejects it with 421. Makes retries through a \
-         global name safe, because idempotency keys are local to a region",
+         global name safe, because idempotency keys replicate asynchronously",
     ),
     Text(
         "traceparent",
@@ -215,12 +215,19 @@ const PLACEMENT: &[Parameter] = &[Text(
      state, such as access keys and regions, reject the header",
 )];
 
-const IDEMPOTENCY: &[Parameter] = &[Text(
-    "Idempotency-Key",
-    "A unique key of 1 to 128 bytes for this write. A retry in the same region within 24 hours \
+const IDEMPOTENCY: &[Parameter] = &[
+    Text(
+        "Idempotency-Key",
+        "A unique key of 1 to 128 bytes for this write. A retry in the same region within 24 hours \
      has no effect and returns the original outcome with `Idempotent-Replayed: true`. A different \
      request with the same key fails with 409",
-)];
+    ),
+    Text(
+        "Atoll-Retry",
+        "The region that received an earlier attempt of this record write, if its outcome is unknown. \
+     The node first fetches that outcome from the other regions",
+    ),
+];
 
 fn parameters(endpoint: &Endpoint) -> Vec<Value> {
     let names = endpoint.path.split(['{', '}']).skip(1).step_by(2);

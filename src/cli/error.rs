@@ -106,6 +106,18 @@ impl CliError {
             )),
             _ => None,
         };
+        let is_unknown = match self {
+            Self::Client(ClientError::Rejected { problem, .. }) => {
+                problem.may_have_run() && !problem.is_committed()
+            }
+            Self::Client(ClientError::TimedOut { .. } | ClientError::InvalidResponse { .. }) => true,
+            _ => false,
+        };
+        if is_unknown {
+            message.push_str(
+                "\nnote: if this was a write, its outcome is unknown; read it back before retrying",
+            );
+        }
         if let Some(hint) = hint {
             message.push_str("\nhint: ");
             message.push_str(&hint);

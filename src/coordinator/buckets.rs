@@ -80,7 +80,12 @@ impl Buckets {
             ))),
         };
         if result.is_err() {
-            let tags = self.settings_store.configuration_tags(namespace).await?;
+            let not_restored = |error: RegionError| error.after_commit("the bucket was deleted");
+            let tags = self
+                .settings_store
+                .configuration_tags(namespace)
+                .await
+                .map_err(not_restored)?;
             let namespaces = &self.namespaces;
             if namespaces.read(namespace, |config| config.bucket.is_some()) {
                 // The bucket was re-created. Its contents belong to the new owner, and the old
@@ -89,7 +94,9 @@ impl Buckets {
             }
             let bucket = Some(deleted);
             let restore = setting_write(namespace, &StoredSetting::Bucket { bucket }, &tags, None);
-            store_settings(vec![restore], None, subrequests).await?;
+            store_settings(vec![restore], None, subrequests)
+                .await
+                .map_err(not_restored)?;
         }
         result
     }

@@ -14,6 +14,7 @@ use crate::coordinator::node_forwarder::NodeForwarder;
 use crate::coordinator::regions::{RegionRoute, Regions};
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::response::{QueryOutput, Response};
+use crate::coordinator::retries::unknown_outcome;
 use crate::coordinator::sessions::Sessions;
 use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::RegionId;
@@ -131,13 +132,7 @@ impl Forwarder {
         execution: &Execution<'_>,
         region: RegionId,
     ) -> Result<Response, RegionError> {
-        let unknown = || RegionError::Unavailable {
-            reason: format!(
-                "an earlier attempt with this idempotency key may have been applied in {region}, which is \
-                 unavailable: retry when that region returns, or read the data if it is permanently lost"
-            ),
-            outcome_unknown: true,
-        };
+        let unknown = || unknown_outcome(region);
         if self.regions.peers.connections(&region).is_empty() {
             return Err(unknown());
         }
@@ -278,6 +273,10 @@ fn pin_request(execution: &Execution<'_>, primary: RegionId) -> Option<Request> 
     let Action::Write(transaction) = &mut request.action else {
         return None;
     };
+    // S3 writes are not pinned, so that their retries can fail over.
+    if !transaction.has_explicit_key() {
+        return None;
+    }
     transaction.idempotency.as_mut()?.pin_to = Some(Box::new(primary));
     // Only the region that executes the write needs the session's changes.
     request.session = SessionToken::default();

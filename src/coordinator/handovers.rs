@@ -80,7 +80,11 @@ impl Handovers {
                     "home region moved by force: not waiting for writes that the old home \
                      acknowledged but has not shipped"
                 );
-                None
+                // Retries use the former home to detect that their outcome is unknown.
+                from.map(|from| Takeover {
+                    from,
+                    needs: Some(Vec::new()),
+                })
             }
             // The last home's writes are still needed, even if there was no home for a while.
             None => match last {

@@ -68,6 +68,7 @@ pub(crate) mod relay;
 pub(crate) mod replicas;
 pub(crate) mod replication_admin;
 pub(crate) mod response;
+pub(crate) mod retries;
 pub(crate) mod rollback_check;
 pub(crate) mod rollback_survey;
 pub(crate) mod session_requests;

@@ -105,7 +105,7 @@ impl Settings {
         let (current, admission) = (self.namespaces.get(namespace), subrequests.admission);
         self.check_home_role(change, &current)?;
         let propagation = change.propagation(&current);
-        if propagation == Propagation::AllOrNothing {
+        if propagation == Propagation::AllOrNothing && !change.has_created(&current) {
             // An invalid change is reported as such, even if other regions are unreachable.
             let proposed = change.applied_to(current.clone()).map_err(bucket_error)?;
             self.validate_configuration(namespace, &current, &proposed, subrequests)
@@ -127,6 +127,10 @@ impl Settings {
             }
         }
         let configured = loop {
+            let latest = self.namespaces.get(namespace);
+            if change.has_created(&latest) {
+                break Configured::Stored(latest);
+            }
             let until = fraction_of(deadline, 0.8);
             let configuring =
                 self.configure_namespace(namespace, change, idempotency.clone(), until, subrequests);

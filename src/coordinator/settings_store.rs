@@ -99,7 +99,8 @@ impl SettingsStore {
         }
         // The current generation was inferred from rows, and its timestamp is ahead of the clock.
         let next = before.with_generation(before.generation().plus(1));
-        touch(namespace::start_record_of(&next), None, subrequests).await
+        let started = touch(namespace::start_record_of(&next), None, subrequests).await;
+        started.map_err(|error| error.after_commit("the drop was recorded"))
     }
 
     /// Returns whether this region has stored the outcome of a drop with the same idempotency key.

@@ -134,6 +134,22 @@ impl RegionError {
         }
     }
 
+    /// Converts the failure of a step that follows a commit, so that the client does not take it
+    /// for a definite rejection. `effect` describes the change that has or may have been made.
+    #[must_use]
+    pub fn after_commit(self, effect: &str) -> Self {
+        if matches!(self, Self::Internal(_) | Self::Unreadable(_)) {
+            return self;
+        }
+        let cause = self
+            .to_string()
+            .replace("nothing was changed", "that step had no effect");
+        Self::Unavailable {
+            reason: format!("{effect}, but a later step failed ({cause}): repeat the request"),
+            outcome_unknown: true,
+        }
+    }
+
     /// Builds the error for an upload that is within quota but must wait for disk space. The space
     /// is taken by the owner's other uploads or by deleted data that has not been reclaimed yet.
     pub fn no_room_for_upload() -> Self {

@@ -1,8 +1,8 @@
 //! Deduplication of retried writes: the client's idempotency key, a fingerprint of the request, and
 //! the stored outcome that retries receive (decision 0017).
 //!
-//! Idempotency records are local to a region. They are stored with the partition's commit, but are
-//! neither shipped to other regions nor included in the digest.
+//! Idempotency records replicate with the commit of their write and with a resync, so a region that
+//! has a write also has its outcome (decision 0105). They are not included in the digest.
 
 use std::time::Duration;
 
@@ -32,7 +32,27 @@ pub struct IdempotencyKeyError {
     bytes: usize,
 }
 
+/// Prefix of implicit keys. An HTTP header value cannot start with a space.
+const IMPLICIT_PREFIX: &str = " ~";
+
+/// Maximum length of the entity tag in a replicated rejection. The tag of a register grows with its
+/// siblings, and a thousand such rejections must fit in one commit.
+const REPLICATED_TAG_BYTES_MAX: usize = 512;
+
 impl IdempotencyKey {
+    /// Derives an implicit key, which identifies a request whose client chose no key. Its record
+    /// expires after [`limits::RETRY_WINDOW_SECONDS`], and is omitted if storage is scarce.
+    #[must_use]
+    pub fn implicit(request: Fingerprint) -> Self {
+        let hash = blake3::Hash::from_bytes(request.0).to_hex();
+        Self([IMPLICIT_PREFIX, &hash.as_str()[..32]].concat().into())
+    }
+
+    #[must_use]
+    pub fn is_implicit(&self) -> bool {
+        self.0.starts_with(IMPLICIT_PREFIX)
+    }
+
     /// Validates an idempotency key.
     ///
     /// # Errors
@@ -89,7 +109,8 @@ pub struct Idempotency {
     /// Hash of the request's contents.
     pub fingerprint: Fingerprint,
     /// If set, the transaction is not executed. Instead, an unused key is pinned to this region,
-    /// which must execute all attempts (decision 0082). Boxed to keep ordinary requests small.
+    /// which must execute all attempts (decision 0082). A pin to the local region is not stored, so
+    /// it only looks up the key. Boxed to keep ordinary requests small.
     pub pin_to: Option<Box<RegionId>>,
 }
 
@@ -134,6 +155,36 @@ pub struct IdempotencyRecord {
     pub outcome: Outcome,
 }
 
+impl IdempotencyRecord {
+    fn rejection(&self) -> Option<&WriteRejection> {
+        self.outcome.as_ref().err().map(|batch| &batch.rejection)
+    }
+
+    /// Returns whether other regions store the record too.
+    #[must_use]
+    pub fn is_replicated(&self) -> bool {
+        match self.rejection() {
+            Some(WriteRejection::Pinned(_)) => false,
+            Some(WriteRejection::PreconditionFailed { current: Some(tag) }) => {
+                tag.len() <= REPLICATED_TAG_BYTES_MAX
+            }
+            _ => true,
+        }
+    }
+
+    /// Returns whether this record from another region replaces `stored`. Any outcome replaces a
+    /// pin. A success replaces a rejection, because the write has taken effect.
+    #[must_use]
+    pub fn supersedes(&self, stored: &Self) -> bool {
+        let is_better = match stored.rejection() {
+            Some(WriteRejection::Pinned(_)) => true,
+            Some(_) => self.outcome.is_ok(),
+            None => false,
+        };
+        is_better && self.fingerprint == stored.fingerprint
+    }
+}
+
 /// Returns whether an outcome decided at `at` can be purged at `now`.
 #[must_use]
 pub fn is_expired(at: WallTime, now: WallTime, retention: Duration) -> bool {
@@ -152,6 +203,15 @@ pub struct IdempotencyTally {
 }
 
 impl IdempotencyTally {
+    /// Returns the tally multiplied by `numerator / denominator`.
+    #[must_use]
+    pub fn scaled(self, numerator: u64, denominator: u64) -> Self {
+        Self {
+            records: self.records.saturating_mul(numerator) / denominator,
+            bytes: self.bytes.saturating_mul(numerator) / denominator,
+        }
+    }
+
     /// Returns whether a tenant or namespace must wait for idempotency records to expire before
     /// storing more. `usage` is its own usage, and `self` is the partition total.
     ///

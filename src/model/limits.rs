@@ -108,9 +108,12 @@ pub const PURGE_ROWS_MAX: usize = COMMIT_CHANGES_MAX / 2;
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// Default retention period of idempotency records, set by the HTTP contract.
 pub const IDEMPOTENCY_SECONDS: u64 = 24 * 60 * 60;
-/// Maximum number of idempotency records per partition. At the limit, writes with an idempotency
-/// key receive 503 until records expire. A single tenant may use half, which sustains 700 such
-/// writes per second with 64 partitions.
+/// Time within which SDKs and client libraries retry a write automatically. Covers ten attempts that
+/// each take the 60-second timeout and the 20-second maximum backoff of the AWS SDKs.
+pub const RETRY_WINDOW_SECONDS: u64 = 15 * 60;
+/// Maximum number of idempotency records per partition, for each region of the cluster. At the
+/// limit, writes with an idempotency key receive 503 until records expire. A single tenant may use
+/// half, which sustains 700 such writes per second and region with 64 partitions.
 pub const IDEMPOTENCY_RECORDS_MAX: u64 = 2 * 1024 * 1024;
 /// Maximum total size of the idempotency records of a partition, about 250 bytes per record. A size
 /// limit is needed because a batch's outcome has one entry per operation.

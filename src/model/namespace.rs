@@ -22,6 +22,7 @@ pub struct Takeover {
     pub from: RegionId,
     /// Final version vectors of the previous home region, which the new home region must reach
     /// before it starts serving. `None` while the previous home region still has writes in flight.
+    /// Empty if the move was forced.
     pub needs: Option<Vec<(PartitionId, VersionVector)>>,
 }
 
@@ -155,6 +156,14 @@ impl NamespaceChange {
         } else {
             self.write_propagation(current)
         }
+    }
+
+    /// Returns whether this change is a retry of the request that created the current bucket. All
+    /// attempts of a request propose the same bucket ID. The default ID identifies no request.
+    #[must_use]
+    pub fn has_created(&self, current: &NamespaceConfiguration) -> bool {
+        matches!((self.bucket.as_deref(), &current.bucket), (Some(BucketChange::Create(new)), Some(existing))
+            if new.id != 0 && new.id == existing.id && new.owner == existing.owner)
     }
 
     /// Returns the configuration that results from applying this change to `current`.

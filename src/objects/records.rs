@@ -70,6 +70,11 @@ impl RecordExecutor {
             let Operation::PutObject { version, .. } = &write.operation else {
                 continue;
             };
+            // The original attempt stored other chunks, for example under another data key.
+            let mut results = written.outcome.iter().flatten();
+            if written.is_repeat && !results.any(|result| result.tag.as_ref() == Some(&version.etag)) {
+                continue;
+            }
             let partition = partition_of(&write.namespace, &write.key, self.identity.partitions);
             // Boxed, because most requests do not need this large future.
             let replicated = Box::pin(self.wait_for_replication(partition, version, deadline)).await;

@@ -355,6 +355,9 @@ impl Objects {
         }
         let (partition, deadline) = (self.partition(bucket, key), Instant::now() + timeout);
         let waiting = self.records.wait_for_replication(partition, version, deadline);
-        waiting.await.map_err(RegionError::unavailable)
+        waiting.await.map_err(|reason| RegionError::Unavailable {
+            reason,
+            outcome_unknown: true,
+        })
     }
 }

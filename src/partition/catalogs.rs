@@ -88,17 +88,16 @@ impl Catalogs {
         for namespace in namespaces {
             for (holder, quota_bytes) in self.namespaces.byte_quotas(namespace) {
                 let bytes_max = allowance(quota_bytes);
-                // A partition may always use an equal share of the allowance. Below that share, the
+                // A partition may always use an equal share of the allowance. Below half of it, the
                 // totals of the other partitions need not be read.
-                if outcome_bytes(store, partition, &holder)? < bytes_max / u64::from(partitions.get()) {
+                if outcome_bytes(store, partition, &holder)? < bytes_max / 2 / u64::from(partitions.get()) {
                     continue;
                 }
                 let tallies = partitions
                     .ids()
                     .map(|partition| outcome_bytes(store, partition, &holder));
-                if tallies.sum::<Result<u64, _>>()? >= bytes_max {
-                    builder.reject_outcomes(namespace.clone(), bytes_max);
-                }
+                let used = tallies.sum::<Result<u64, _>>()?;
+                builder.limit_outcomes(namespace.clone(), used, bytes_max);
             }
         }
         Ok(())

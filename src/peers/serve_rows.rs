@@ -19,6 +19,7 @@ use crate::storage::partition::{ReadError, Scrub, SnapshotSource, SourceError};
 use crate::supervision::Throttle;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
+use crate::topology::peer_regions::PeerRegions;
 use crate::wire::messages::Message;
 use crate::wire::snapshot::SnapshotId;
 
@@ -54,6 +55,7 @@ pub(crate) struct RowServer {
     pub(crate) identity: NodeIdentity,
     pub(crate) database: Database,
     pub(crate) groups: Arc<GroupTable>,
+    pub(crate) peers: Arc<PeerRegions>,
     pub(crate) scrub: Arc<ScrubState>,
     pub(crate) admissions: Arc<Admissions>,
 }
@@ -139,7 +141,11 @@ impl RowServer {
     ) -> Result<(), ServeError> {
         let open = move |store: &dyn Store| SnapshotSource::open(store, partition, snapshot);
         let held = self.groups.replica_generation(partition);
-        let mut source = self.database.run(open).await??.for_remote_region(wanted);
+        let mut source = self
+            .database
+            .run(open)
+            .await??
+            .for_resync(wanted, self.peers.levels.active());
         // Between the steps of a merge, the rows are ahead of their version vector.
         if held.is_none() || self.groups.replica_generation(partition) != held {
             return Err(ServeError::Closed);

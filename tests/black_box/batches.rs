@@ -125,12 +125,13 @@ async fn retry_after_kill_9_replays_original_outcome() {
     replayed.problem(412, "precondition_failed");
     assert_eq!(us.count("n").await, 107);
     assert_eq!(us.count("{acc}:rounds").await, 1);
-    // Idempotency keys are scoped to the region that received the request.
+    // The outcome replicates with the write.
+    cluster.converged().await;
     send(cluster.eu(), add, "one", &json!({"add": 7}))
         .await
         .expect(200);
     cluster.converged().await;
-    assert_eq!(us.count("n").await, 114);
+    assert_eq!(us.count("n").await, 107);
     cluster.stop_and_verify().await;
 }
 

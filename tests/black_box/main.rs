@@ -65,6 +65,7 @@ mod relays;
 mod restarts;
 mod restores;
 mod retention;
+mod retries;
 mod rollbacks;
 mod scripts;
 mod splits;

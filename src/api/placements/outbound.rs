@@ -24,6 +24,7 @@ use crate::api::s3::S3Port;
 use crate::api::server::{CountedResponse, Encrypted, OpenEndedResponse};
 use crate::auth::relay::{RelayCipher, StreamCipher};
 use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::RegionId;
 use crate::model::limits;
 use crate::ports::link::{Connection, Stream};
@@ -147,6 +148,15 @@ impl<'a> Exchange<'a> {
         let mut earlier = None;
         if let Some((pin, best)) = pin.zip(connections.first().map(|best| best.peer().region)) {
             earlier = pin.pin(&api.data, best, &self.permits.admission).await?;
+            // A region that has left the placement has handed its outcomes to the members. All
+            // further retries go to the same member.
+            let definition = api.engines.definition(placement);
+            let has_left = earlier
+                .zip(definition)
+                .is_some_and(|(region, found)| !found.is_linked(&region));
+            if has_left && api.data.relay.router.peers.levels.active() >= FeatureLevel::V3 {
+                earlier = remote.regions.first().copied();
+            }
             connections.retain(|connection| connection.peer().region == earlier.unwrap_or(best));
         }
         let mut cause = "the links are down or paused";

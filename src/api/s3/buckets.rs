@@ -21,6 +21,7 @@ use crate::api::s3::call::{Authorized, Call, OpenBucket, time};
 use crate::api::s3::consistency::ConsistencySettings;
 use crate::api::s3::errors::{error, not_implemented};
 use crate::api::s3::locations::{self, LOCATION_DEFAULT};
+use crate::api::s3::retries::Invocation;
 use crate::api::s3::{acl, lock};
 use crate::auth::ANONYMOUS_ID;
 use crate::model::access::Principal;
@@ -213,7 +214,10 @@ pub(super) async fn create(
         selected = Some((state, locations::select(api, &name, location.as_deref()).await?));
     }
     let mut bucket = Bucket {
-        id: api.entropy.next_u64(),
+        id: call
+            .invocation
+            .as_ref()
+            .map_or_else(|| api.entropy.next_u64(), Invocation::bucket_id),
         changes: 0,
         created: api.clock.now(),
         versioning: Versioning::Off,
@@ -257,12 +261,23 @@ pub(super) async fn create(
 }
 
 pub(super) async fn delete(call: &Call) -> S3Result<S3Response<DeleteBucketOutput>> {
-    let bucket = call.bucket().await?;
-    match call.change_bucket(&bucket.name, BucketChange::Delete).await {
-        Ok(()) => Ok(S3Response::new(DeleteBucketOutput {})),
-        Err(RegionError::Conflict(detail)) => Err(error(S3ErrorCode::BucketNotEmpty, detail)),
-        Err(err) => Err(S3Error::from(err)),
+    let deleting = async {
+        let bucket = call.bucket().await?;
+        match call.change_bucket(&bucket.name, BucketChange::Delete).await {
+            Err(RegionError::Conflict(detail)) => Err(error(S3ErrorCode::BucketNotEmpty, detail)),
+            deleted => deleted.map_err(S3Error::from),
+        }
+    };
+    let is_retry = call
+        .invocation
+        .as_ref()
+        .is_some_and(|invocation| invocation.is_retry);
+    match deleting.await {
+        // An earlier attempt may have deleted the bucket.
+        Err(err) if is_retry && *err.code() == S3ErrorCode::NoSuchBucket => {}
+        deleted => deleted?,
     }
+    Ok(S3Response::new(DeleteBucketOutput {}))
 }
 
 pub(super) async fn head(call: &Call) -> S3Result<S3Response<HeadBucketOutput>> {

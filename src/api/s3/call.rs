@@ -25,6 +25,7 @@ use crate::api::s3::forms::FormFields;
 use crate::api::s3::gateway::Gateway;
 use crate::api::s3::headers::{header_text, join_repeated};
 use crate::api::s3::permissions::AccessAttempt;
+use crate::api::s3::retries::Invocation;
 use crate::api::s3::state::S3Api;
 use crate::api::s3::{bucket_in_host, guard};
 use crate::api::server::Encrypted;
@@ -72,6 +73,7 @@ pub(super) struct Call {
     /// Request ID, included in the response and in logs.
     pub(super) id: String,
     pub(super) trace: Option<TraceContext>,
+    pub(super) invocation: Option<Invocation>,
     pub(super) signer: Mutex<Signer>,
     /// The temporary credentials that the request claims to be signed with.
     pub(super) temporary: OnceLock<TemporaryKey>,
@@ -147,6 +149,7 @@ impl Call {
         let id = format!("{:016X}", api.entropy.next_u64());
         Self {
             api,
+            invocation: Invocation::parse(&head),
             head,
             body: SharedBody::new(body),
             id,
@@ -348,6 +351,7 @@ impl Call {
         request: Request,
     ) -> Result<QueryResult, RegionError> {
         let request = self.on_behalf(context, request)?;
+        self.prepare_retry(&request).await?;
         // Boxed because this large future would be embedded in the future of every operation.
         Box::pin(self.api.objects.execute(request, &self.authorized().admission)).await
     }
@@ -480,7 +484,7 @@ impl Call {
             });
             let request = bucket.request(Action::Write(Transaction {
                 writes: requests.collect(),
-                idempotency: None,
+                idempotency: self.idempotency(bucket, key, &writes),
                 bucket: Some(settings.revision()),
             }));
             match self.execute(&bucket.context, request).await {

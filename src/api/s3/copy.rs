@@ -25,6 +25,7 @@ use crate::api::s3::errors::{invalid_argument, invalid_request, not_implemented}
 use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers, stored_metadata};
 use crate::api::s3::objects::write_version;
 use crate::api::s3::permissions::AccessAttempt;
+use crate::api::s3::retries::Replay;
 use crate::api::s3::storage_class;
 use crate::api::s3::{acl, checksums, lifecycle, lock, routing, tags, versions};
 use crate::model::ids::{Key, SubKey};
@@ -362,6 +363,16 @@ pub(super) async fn copy(
     let written = write_version(call, &bucket, &key, version, condition, None).await?;
     // The data must stay pinned until the record refers to it.
     drop(stored);
+    if written
+        .original_etag
+        .as_ref()
+        .is_some_and(|original| *original != etag)
+    {
+        return Ok(S3Response::with_headers(
+            Replay::replay(call, written),
+            protection.headers(),
+        ));
+    }
     let output = CopyObjectOutput {
         copy_object_result: Some(CopyObjectResult {
             checksum_crc32: sums.checksum_crc32,

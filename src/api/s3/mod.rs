@@ -53,6 +53,7 @@ mod operations;
 mod permissions;
 mod policy;
 mod reading;
+mod retries;
 mod rewriting;
 mod routing;
 pub(crate) mod state;

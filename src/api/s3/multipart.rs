@@ -23,7 +23,7 @@ use crate::api::s3::checksums::{
 use crate::api::s3::encryption::{self, Protection, Purpose};
 use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request};
 use crate::api::s3::headers::{stored_headers, stored_metadata};
-use crate::api::s3::objects::{Upload, check_version, store};
+use crate::api::s3::objects::{Upload, check_version, store, stored_etag};
 use crate::api::s3::storage_class;
 use crate::api::s3::{acl, copy, lock, tags};
 use crate::model::bucket::ObjectQuery;
@@ -113,16 +113,17 @@ pub(super) async fn open(
     Ok((upload.ok_or_else(|| no_such_upload(UPLOAD_MISSING))?, view))
 }
 
+/// Updates the rows of an upload. Returns the entity tag of the row, if exactly one was written.
 pub(super) async fn write_parts(
     call: &Call,
     bucket: &OpenBucket,
     key: &Key,
     set: Vec<(SubKey, Arc<ObjectVersion>)>,
     remove: Vec<SubKey>,
-) -> Result<(), S3Error> {
+) -> Result<Option<String>, S3Error> {
     let update = Operation::UpdateUpload { set, remove };
     let written = call.write(bucket, key, vec![(Precondition::None, update)]).await;
-    written.map(|_| ())
+    Ok(written?.pop().and_then(|applied| applied.tag))
 }
 
 /// Returns the checksum algorithm and checksum type for a new upload.
@@ -167,6 +168,8 @@ pub(super) async fn create(
         .acl
         .map(|acl| (CANNED_ACL.to_owned(), acl.as_str().to_owned()));
     let pending = ObjectVersion {
+        // The stored outcome includes the entity tag, so a retry receives the original upload ID.
+        etag: call.recorded_invocation().map(|_| id.clone()).unwrap_or_default(),
         headers: headers.chain(canned).chain([upload]).collect(),
         metadata: stored_metadata(input.metadata)?,
         tags,
@@ -177,7 +180,8 @@ pub(super) async fn create(
     // Fail now rather than after all parts are uploaded.
     check_version(&pending)?;
     let head = (row(&id, 0)?, Arc::new(pending));
-    write_parts(call, &bucket, &key, vec![head], Vec::new()).await?;
+    let tag = write_parts(call, &bucket, &key, vec![head], Vec::new()).await?;
+    let id = tag.filter(|tag| !tag.is_empty()).unwrap_or(id);
     let output = CreateMultipartUploadOutput {
         bucket: Some(input.bucket),
         key: Some(input.key),
@@ -263,7 +267,7 @@ impl PartWriter {
         };
         let checksums = part.checksums.clone();
         self.protection.seal_part(&mut part, &stored);
-        let result = (ETag::Strong(part.etag.clone()), checksums);
+        let etag = part.etag.clone();
         let set = vec![(self.row, Arc::new(part))];
         // The upload may have been completed or aborted while the body was arriving.
         let write = (
@@ -274,10 +278,16 @@ impl PartWriter {
             },
         );
         let written = call.write(&self.bucket, &self.key, vec![write]).await;
-        written.map_err(map_missing_upload)?;
+        let applied = written.map_err(map_missing_upload)?.pop();
         // The data must stay pinned until the record refers to it.
         drop(stored);
-        Ok(result)
+        let original = applied.and_then(|applied| applied.tag);
+        // The source of a copy can change between attempts.
+        let is_copy = call.head.headers.contains_key("x-amz-copy-source");
+        if let Some(original) = original.as_ref().filter(|original| is_copy && **original != etag) {
+            return Ok((ETag::Strong(original.clone()), Vec::new()));
+        }
+        Ok((stored_etag(original, etag, &self.protection)?, checksums))
     }
 }
 

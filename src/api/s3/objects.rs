@@ -22,7 +22,7 @@ use crate::model::bucket::Versioning;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, SubKey};
 use crate::model::object::{self, NULL_VERSION, ObjectVersion};
-use crate::model::request::{Operation, Precondition, WriteEffect};
+use crate::model::request::{Applied, Operation, Precondition, WriteEffect};
 use crate::model::session::SessionToken;
 use crate::objects::{Destination, Sealer, StoreFailure, Stored};
 
@@ -98,7 +98,24 @@ pub(super) struct Written {
     pub(super) id: Option<String>,
     pub(super) at: WallTime,
     /// Versioning state of the bucket when the write was committed.
-    versioning: Versioning,
+    pub(super) versioning: Versioning,
+    /// The object's entity tag, if an earlier attempt of the call wrote the object.
+    pub(super) original_etag: Option<String>,
+}
+
+impl Written {
+    pub(super) fn new(call: &Call, applied: &[Applied], versioning: Versioning) -> Self {
+        let written = applied.last().and_then(|applied| applied.version);
+        let id = written
+            .filter(|_| versioning == Versioning::Enabled)
+            .map(object::version_id);
+        Self {
+            id: id.map(|id| id.to_string()),
+            at: written.map_or_else(|| call.now(), |written| written.hlc.wall()),
+            versioning,
+            original_etag: applied.last().and_then(|applied| applied.tag.clone()),
+        }
+    }
 }
 
 /// Checks that an object version fits in a record.
@@ -130,15 +147,26 @@ pub(super) async fn write_version(
     };
     let writes = before.into_iter().chain([(condition, put)]).collect();
     let (applied, versioning) = call.write_with_versioning(bucket, key, writes).await?;
-    let written = applied.last().and_then(|applied| applied.version);
-    let id = written
-        .filter(|_| versioning == Versioning::Enabled)
-        .map(object::version_id);
-    Ok(Written {
-        id: id.map(|id| id.to_string()),
-        at: written.map_or_else(|| call.now(), |written| written.hlc.wall()),
-        versioning,
-    })
+    let written = Written::new(call, &applied, versioning);
+    if written.original_etag.is_some() {
+        Box::pin(call.confirm_original(&bucket.name, key, &written)).await?;
+    }
+    Ok(written)
+}
+
+/// Returns the entity tag of an uploaded body. Each attempt gives encrypted data a random tag, so
+/// the tag of the `original` attempt takes precedence.
+///
+/// # Errors
+/// 400 if the original attempt had another body, in which case this body was not stored.
+pub(super) fn stored_etag(original: Option<String>, etag: String, protection: &Protection) -> S3Result<ETag> {
+    match original {
+        Some(original) if original != etag && !protection.is_sealed() => Err(invalid_request(
+            "an earlier request with this amz-sdk-invocation-id stored a different body: upload the \
+             data again with a new ID",
+        )),
+        original => Ok(ETag::Strong(original.unwrap_or(etag))),
+    }
 }
 
 /// Authorizes a form upload, whose key, tags and headers come from the fields of the form.
@@ -207,10 +235,11 @@ pub(super) async fn put(
     protection.seal_object(&mut version, &stored);
     let object = (key.as_str(), version.size, &version.tags[..]);
     let expiration = lifecycle::expiration_header(&bucket, object, call.now());
-    let etag = ETag::Strong(version.etag.clone());
+    let etag = version.etag.clone();
     let written = write_version(call, &bucket, &key, version, condition, None).await?;
     // The data must stay pinned until the record refers to it.
     drop(stored);
+    let etag = stored_etag(written.original_etag, etag, &protection)?;
     // s3s leaves these headers out of the response to a form.
     response_headers.extend(etag.to_http_header().map(|etag| (header::ETAG, etag)));
     if let Some(id) = written.id.and_then(|id| HeaderValue::try_from(id).ok()) {

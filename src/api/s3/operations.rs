@@ -12,6 +12,7 @@ use crate::api::s3::call::Call;
 use crate::api::s3::documents::{self, Document};
 use crate::api::s3::errors::error;
 use crate::api::s3::notifications;
+use crate::api::s3::retries::recover;
 use crate::api::s3::storage_class;
 use crate::api::s3::{
     acl, attributes, buckets, bulk_delete, completion, copy, encryption, listing, lock, multipart,
@@ -315,7 +316,7 @@ impl S3 for Operations {
     }
 
     async fn put_object(&self, request: Req<dto::PutObjectInput>) -> Resp<dto::PutObjectOutput> {
-        objects::put(&self.0, request).await
+        recover(&self.0, objects::put(&self.0, request).await).await
     }
 
     async fn get_object(&self, request: Req<dto::GetObjectInput>) -> Resp<dto::GetObjectOutput> {
@@ -334,7 +335,7 @@ impl S3 for Operations {
     }
 
     async fn delete_object(&self, request: Req<dto::DeleteObjectInput>) -> Resp<dto::DeleteObjectOutput> {
-        objects::delete(&self.0, request.input).await
+        recover(&self.0, objects::delete(&self.0, request.input).await).await
     }
 
     async fn delete_objects(&self, request: Req<dto::DeleteObjectsInput>) -> Resp<dto::DeleteObjectsOutput> {
@@ -342,7 +343,7 @@ impl S3 for Operations {
     }
 
     async fn copy_object(&self, request: Req<dto::CopyObjectInput>) -> Resp<dto::CopyObjectOutput> {
-        copy::copy(&self.0, request).await
+        recover(&self.0, copy::copy(&self.0, request).await).await
     }
 
     async fn list_objects(&self, request: Req<dto::ListObjectsInput>) -> Resp<dto::ListObjectsOutput> {
@@ -393,28 +394,28 @@ impl S3 for Operations {
     }
 
     async fn upload_part(&self, request: Req<dto::UploadPartInput>) -> Resp<dto::UploadPartOutput> {
-        multipart::upload(&self.0, request).await
+        recover(&self.0, multipart::upload(&self.0, request).await).await
     }
 
     async fn upload_part_copy(
         &self,
         request: Req<dto::UploadPartCopyInput>,
     ) -> Resp<dto::UploadPartCopyOutput> {
-        multipart::upload_copy(&self.0, request).await
+        recover(&self.0, multipart::upload_copy(&self.0, request).await).await
     }
 
     async fn complete_multipart_upload(
         &self,
         request: Req<dto::CompleteMultipartUploadInput>,
     ) -> Resp<dto::CompleteMultipartUploadOutput> {
-        completion::complete(&self.0, request.input).await
+        recover(&self.0, completion::complete(&self.0, request.input).await).await
     }
 
     async fn abort_multipart_upload(
         &self,
         request: Req<dto::AbortMultipartUploadInput>,
     ) -> Resp<dto::AbortMultipartUploadOutput> {
-        completion::abort(&self.0, request.input).await
+        recover(&self.0, completion::abort(&self.0, request.input).await).await
     }
 
     async fn list_parts(&self, request: Req<dto::ListPartsInput>) -> Resp<dto::ListPartsOutput> {

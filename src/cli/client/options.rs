@@ -26,7 +26,7 @@ pub(crate) struct RequestOptions {
     pub(crate) session: Option<String>,
 
     /// Fail without effect if the endpoint leads to another region. Use with a global DNS name,
-    /// because idempotency keys are local to a region
+    /// because idempotency keys replicate asynchronously
     #[arg(long, value_name = "REGION", global = true, help_heading = "Connection")]
     pub(crate) expect_region: Option<String>,
 

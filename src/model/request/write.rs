@@ -9,7 +9,7 @@ use crate::model::bucket::BucketRevision;
 use crate::model::change::ConflictPolicy;
 use crate::model::frontier::Frontier;
 use crate::model::hlc::WallTime;
-use crate::model::idempotency::Idempotency;
+use crate::model::idempotency::{Idempotency, Outcome};
 use crate::model::ids::{Key, Namespace, RegionId};
 use crate::model::limits;
 use crate::model::lock::{LockChange, LockRejection};
@@ -263,6 +263,59 @@ impl Transaction {
             Operation::UpdateUpload { .. } => false,
             _ => true,
         })
+    }
+
+    /// Returns whether retries depend on the client's idempotency key for a correct result, as they
+    /// do for counter updates and conditional writes.
+    #[must_use]
+    pub fn needs_deduplication(&self) -> bool {
+        let is_repeatable = |write: &WriteRequest| {
+            write.precondition == Precondition::None
+                && matches!(
+                    write.operation.record_type(),
+                    RecordType::Register | RecordType::Set | RecordType::Map | RecordType::Flag
+                )
+        };
+        self.has_explicit_key() && !self.writes.iter().all(is_repeatable)
+    }
+
+    /// Returns whether the client chose an idempotency key for the transaction.
+    #[must_use]
+    pub fn has_explicit_key(&self) -> bool {
+        self.idempotency
+            .as_ref()
+            .is_some_and(|keyed| !keyed.scope.key.is_implicit())
+    }
+
+    /// Returns the outcome that retries receive, or `None` if they must execute again because the
+    /// rejection is temporary. Includes the entity tags of objects, which can differ per attempt.
+    #[must_use]
+    pub fn outcome_for_retries(&self, outcome: &Outcome) -> Option<Outcome> {
+        let mut outcome = outcome.clone();
+        match &mut outcome {
+            Ok(results) => {
+                for (result, write) in results.iter_mut().zip(&self.writes) {
+                    if let Operation::PutObject { version, .. } = &write.operation {
+                        result.tag = Some(version.etag.clone());
+                    }
+                }
+            }
+            Err(batch) => {
+                let write = self.writes.get(batch.position)?;
+                let is_temporary = match &batch.rejection {
+                    WriteRejection::Bounded(rejection) => rejection.is_temporary(),
+                    // The server derives these preconditions from a read, which a retry repeats.
+                    _ => {
+                        matches!(write.precondition, Precondition::CurrentIs(_))
+                            || matches!(write.operation, Operation::UpdateUpload { .. })
+                    }
+                };
+                if is_temporary {
+                    return None;
+                }
+            }
+        }
+        Some(outcome)
     }
 
     /// Returns the operations on bounded counters, with their keys.

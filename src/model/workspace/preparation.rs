@@ -21,7 +21,7 @@ use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::request::{
     Applied, BatchRejection, Operation, Precondition, WriteEffect, WriteRejection, WriteRequest,
 };
-use crate::model::rows::{ObjectSummary, Row, Summary};
+use crate::model::rows::{ObjectSummary, Purge, Row, Summary};
 use crate::model::stability::are_predecessors_stable;
 use crate::model::usage::{Growth, QuotaExceeded};
 use crate::model::vector::VersionVector;
@@ -296,6 +296,30 @@ impl Preparation {
             self.push(workspace, id.record.clone(), delta)?;
         }
         Ok(())
+    }
+
+    /// Adds a purge of nothing if the commit is empty. A commit needs a change, and only a commit
+    /// can replicate the outcome of a rejected write.
+    ///
+    /// # Errors
+    /// Fails if the row cannot be read or merged, in which case the workspace must be discarded.
+    pub fn ensure_change<S: RowSource>(
+        &mut self,
+        workspace: &mut Workspace<'_, S>,
+        request: &WriteRequest,
+    ) -> Result<(), ApplyError<S::Error>> {
+        if !self.commit.changes.is_empty() {
+            return Ok(());
+        }
+        let record_type = RecordType::Register;
+        let purge = Purge {
+            record_type,
+            part: None,
+            expired: Vec::new(),
+            stable: Vec::new(),
+        };
+        let record = RecordId::new(request.namespace.clone(), record_type, request.key.clone());
+        self.push(workspace, record, Delta::Purge(purge)).map(drop)
     }
 
     /// Removes the values of the request's row that `cutoff` covers.

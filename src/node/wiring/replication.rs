@@ -137,6 +137,7 @@ pub(crate) fn resyncer(node: &Handles, handles: &Arc<[PartitionHandle]>, start_e
 
 pub(crate) fn row_server(node: &Handles) -> RowServer {
     RowServer {
+        peers: Arc::clone(&node.peers),
         identity: node.identity,
         database: node.database.clone(),
         groups: Arc::clone(&node.groups),

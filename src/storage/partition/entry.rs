@@ -14,7 +14,7 @@ use crate::model::entry::{AgedOutcome, Entry, ResyncStep};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::idempotency::{Idempotency, IdempotencyRecord, Outcome, TransactionRejection, WriteResult};
-use crate::model::ids::{Incarnation, Namespace, ReplicaId};
+use crate::model::ids::{Incarnation, Namespace, RegionId, ReplicaId};
 use crate::model::limits;
 use crate::model::lineage::Lineage;
 use crate::model::mutation::{self, Mutation};
@@ -95,9 +95,11 @@ pub struct EntryBuilder<'a> {
     /// The usage and quota of each tracked namespace or tenant. The usage includes the transactions
     /// added to this entry so far.
     tracked: BTreeMap<Namespace, (Usage, Quota)>,
-    /// Namespaces that have used up their storage allowance for idempotency records, each mapped to
-    /// the size of its allowance.
-    over_allowance: BTreeMap<Namespace, u64>,
+    /// The bytes of idempotency records and the allowance for them, for each namespace that may be
+    /// close to an allowance.
+    allowances: Vec<(Namespace, u64, u64)>,
+    /// Number of regions whose idempotency records the partition stores.
+    regions: u64,
     entry: Entry,
     writes: WriteSet,
     results: Vec<Result<WriteResult, TransactionRejection>>,
@@ -129,7 +131,8 @@ impl<'a> EntryBuilder<'a> {
             outcomes: Outcomes::new(rows),
             exhausted_quotas: BTreeMap::new(),
             tracked: BTreeMap::new(),
-            over_allowance: BTreeMap::new(),
+            allowances: Vec::new(),
+            regions: 1,
             entry: Entry::default(),
             writes: WriteSet::new(),
             results: Vec::new(),
@@ -172,6 +175,7 @@ impl<'a> EntryBuilder<'a> {
     /// unchanged.
     pub fn add_commit(&mut self, commit: EncodedCommit) -> Result<(), EntryError> {
         self.workspace.apply(&commit.commit, &self.state.lineage)?;
+        self.outcomes.merge(&commit.trailer.outcomes)?;
         Ok(self.log(commit)?)
     }
 
@@ -186,6 +190,7 @@ impl<'a> EntryBuilder<'a> {
     pub(super) fn replay(&mut self, commit: &EncodedCommit) -> Result<(), EntryError> {
         self.state.advance(&commit.commit, commit.bytes.len() as u64)?;
         self.has_replayed = true;
+        self.outcomes.merge(&commit.trailer.outcomes)?;
         Ok(self.workspace.apply(&commit.commit, &self.state.lineage)?)
     }
 
@@ -230,10 +235,15 @@ impl<'a> EntryBuilder<'a> {
         self.tracked.insert(holder, (usage, quota));
     }
 
-    /// Rejects subsequent transactions in `namespace` that use a new idempotency key. Retries with
-    /// an existing key still return the stored outcome.
-    pub fn reject_outcomes(&mut self, namespace: Namespace, allowance: u64) {
-        self.over_allowance.insert(namespace, allowance);
+    /// Limits new idempotency records in `namespace`, whose records take `used` bytes of an
+    /// `allowance`. Retries with an existing key still return the stored outcome.
+    pub fn limit_outcomes(&mut self, namespace: Namespace, used: u64, allowance: u64) {
+        self.allowances.push((namespace, used, allowance));
+    }
+
+    /// Multiplies the limits on idempotency records by the number of regions that create them.
+    pub fn set_region_count(&mut self, regions: usize) {
+        self.regions = regions.max(1) as u64;
     }
 
     /// Keeps a slow clock from shortening the retention of new idempotency records.
@@ -258,16 +268,49 @@ impl<'a> EntryBuilder<'a> {
             "invariant 4: timestamps must increase within a partition"
         );
         let mut preparation = Preparation::begin(origin, &self.state.vector, hlc, now);
+        let mut keyed_write = None;
         for transaction in transactions {
             let read_before = self.workspace.read_bytes();
-            let result = self.add_write(&mut preparation, transaction, now)?;
+            let result = self.add_write(&mut preparation, transaction, origin.region, now)?;
+            if keyed_write.is_none() && transaction.idempotency.is_some() && self.outcomes.has_replicated() {
+                keyed_write = transaction.writes.first();
+            }
             self.read_bytes.push(self.workspace.read_bytes() - read_before);
             self.results.push(result);
             if self.is_read_budget_spent() {
                 break;
             }
         }
+        if let Some(write) = keyed_write.filter(|_| self.level >= FeatureLevel::V3) {
+            preparation.ensure_change(&mut self.workspace, write)?;
+            self.trailer.outcomes = self.outcomes.take_replicated();
+        }
         self.log_prepared(preparation)
+    }
+
+    /// Returns the reason why the outcome of a transaction cannot be stored, if any.
+    fn outcome_shortage(
+        &mut self,
+        transaction: &Transaction,
+        keyed: &Idempotency,
+    ) -> Result<Option<TransactionRejection>, EntryError> {
+        // Unconditional S3 writes leave half of the storage to the writes that depend on it.
+        let is_optional = keyed.scope.key.is_implicit() && !transaction.is_conditional();
+        let weight = if is_optional && keyed.pin_to.is_none() {
+            2
+        } else {
+            1
+        };
+        for (namespace, used, allowance) in &self.allowances {
+            if *namespace == keyed.scope.namespace && used * weight >= *allowance {
+                return Ok(Some(TransactionRejection::OverAllowance(*allowance)));
+            }
+        }
+        let [all, holder] = self.outcomes.tallies(&keyed.scope)?;
+        let is_full = all
+            .scaled(weight, self.regions)
+            .is_full_for(&holder.scaled(weight, self.regions));
+        Ok(is_full.then_some(TransactionRejection::Full(holder)))
     }
 
     /// Executes a transaction, or returns the stored outcome if its idempotency key has been used
@@ -276,13 +319,16 @@ impl<'a> EntryBuilder<'a> {
         &mut self,
         preparation: &mut Preparation,
         transaction: &Transaction,
+        region: RegionId,
         now: WallTime,
     ) -> Result<Result<WriteResult, TransactionRejection>, EntryError> {
-        let idempotency = transaction.idempotency.as_ref();
-        if let Some(Idempotency {
-            scope, fingerprint, ..
-        }) = idempotency
-        {
+        let mut idempotency = transaction.idempotency.as_ref();
+        if let Some(keyed) = idempotency {
+            let Idempotency {
+                scope,
+                fingerprint,
+                pin_to,
+            } = keyed;
             if let Some(first) = self.outcomes.get(scope)? {
                 let (outcome, is_repeat) = (first.outcome, true);
                 return Ok(match first.fingerprint == *fingerprint {
@@ -290,12 +336,11 @@ impl<'a> EntryBuilder<'a> {
                     false => Err(TransactionRejection::Reused(scope.key.clone())),
                 });
             }
-            if let Some(allowance) = self.over_allowance.get(&scope.namespace) {
-                return Ok(Err(TransactionRejection::OverAllowance(*allowance)));
-            }
-            let [all, holder_tally] = self.outcomes.tallies(scope)?;
-            if all.is_full_for(&holder_tally) {
-                return Ok(Err(TransactionRejection::Full(holder_tally)));
+            match self.outcome_shortage(transaction, keyed)? {
+                Some(_) if scope.key.is_implicit() && pin_to.is_none() => idempotency = None,
+                Some(shortage) => return Ok(Err(shortage)),
+                None if pin_to.as_deref() == Some(&region) => idempotency = None,
+                None => {}
             }
         }
         if let Some(rejection) = self.early_rejection(transaction)? {
@@ -306,23 +351,15 @@ impl<'a> EntryBuilder<'a> {
             Ok(outcome) => outcome,
             Err(exhausted) => return Ok(Err(exhausted.into())),
         };
-        let is_temporary = match &outcome {
-            Err(BatchRejection {
-                rejection: WriteRejection::Bounded(rejection),
-                ..
-            }) => rejection.is_temporary(),
-            _ => false,
-        };
-        if let Some(Idempotency {
-            scope, fingerprint, ..
-        }) = idempotency.filter(|_| !is_temporary)
+        if let Some(keyed) = idempotency
+            && let Some(outcome) = transaction.outcome_for_retries(&outcome)
         {
             let record = IdempotencyRecord {
-                fingerprint: *fingerprint,
+                fingerprint: keyed.fingerprint,
                 at: now.max(self.outcomes_from),
-                outcome: outcome.clone(),
+                outcome,
             };
-            self.outcomes.insert(scope.clone(), record)?;
+            self.outcomes.insert(keyed.scope.clone(), record)?;
         }
         let is_repeat = false;
         Ok(Ok(WriteResult { outcome, is_repeat }))
@@ -651,7 +688,11 @@ impl<'a> EntryBuilder<'a> {
         }
         // Purges must proceed on a nearly full disk, because they free space.
         let commits = &self.entry.commits;
-        if !commits.is_empty() && commits.iter().all(|encoded| encoded.commit.is_purge()) {
+        if !commits.is_empty()
+            && commits
+                .iter()
+                .all(|encoded| encoded.commit.is_purge() && encoded.trailer.outcomes.is_empty())
+        {
             self.writes.mark_essential();
         }
         Ok(BuiltEntry {

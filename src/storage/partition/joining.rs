@@ -27,6 +27,7 @@ use crate::model::workspace::ApplyError;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::entry::{EntryBuilder, EntryError};
 use crate::storage::partition::metadata::{put_state, read_digest, read_state, read_usage, set_synced};
+use crate::storage::partition::outcomes::Outcomes;
 use crate::storage::partition::rows::{Pages, ReadError, StoredRows, read_value};
 use crate::storage::partition::search_index::SearchIndex;
 use crate::storage::partition::snapshot_stream::{
@@ -34,6 +35,8 @@ use crate::storage::partition::snapshot_stream::{
 };
 use crate::storage::partition::staged::{ReceivedChunks, SnapshotError, StagedRecords, remove_staged};
 use crate::wire::codec::DecodeError;
+use crate::wire::idempotency::decode_record;
+use crate::wire::keys::idempotency::OutcomeKey;
 use crate::wire::keys::raft;
 use crate::wire::keys::row::RowKey;
 use crate::wire::keys::staging::{self, ChunkKey, Staged};
@@ -211,6 +214,7 @@ fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> 
     state.search_indexes = SearchIndex(&rows).read_states()?;
     let mut digest = read_digest(store, partition)?;
     let mut usage = read_usage(store, partition)?;
+    join_outcomes(&rows)?;
     let mut pairs = RowPairs::open(store, partition)?;
     let source = pairs.source.clone();
     if mutation::is_on(Mutation::VectorBeforeRows) {
@@ -258,6 +262,39 @@ fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> 
         state = joined.state;
         usage.extend(joined.usage);
     }
+}
+
+/// Merges the staged idempotency records, which precede the rows in the stream.
+fn join_outcomes(rows: &StoredRows<'_>) -> Result<(), SnapshotError> {
+    let mut staged = StagedRecords::new(rows.store, rows.partition, Staged::Rows);
+    let mut is_end = false;
+    while !is_end {
+        let mut outcomes = Outcomes::new(rows);
+        let mut bytes = 0;
+        while bytes < limits::SNAPSHOT_CHUNK_BYTES {
+            let Some(record) = staged
+                .next_record()?
+                .filter(|record| record.section != Section::Row)
+            else {
+                is_end = true;
+                break;
+            };
+            // The section also has time index keys and tallies, which the merge rebuilds.
+            if record.section == Section::Outcome
+                && let Ok(key) = OutcomeKey::decode(&record.key)
+                && let Ok(outcome) = decode_record(&record.value)
+            {
+                bytes += record.key.len() + record.value.len();
+                outcomes.merge(&[(key.scope, outcome)])?;
+            }
+        }
+        let mut writes = WriteSet::new();
+        outcomes.write_into(&mut writes);
+        if !writes.is_empty() {
+            rows.store.write(&[writes], Durability::Deferred)?;
+        }
+    }
+    Ok(())
 }
 
 /// Adds the final writes of a join, which store the merged state, mark the partition as synced and

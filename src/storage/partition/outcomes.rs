@@ -26,8 +26,9 @@ pub(super) struct Outcomes<'a> {
     tallies: BTreeMap<Option<Namespace>, (IdempotencyTally, IdempotencyTally)>,
     /// Records added by this entry.
     added: BTreeMap<IdempotencyScope, IdempotencyRecord>,
-    /// The added records in insertion order.
+    /// The added records that no commit carries, in insertion order.
     decided: Vec<DecidedOutcome>,
+    /// Deletions, which precede the added records in the write set.
     writes: WriteSet,
 }
 
@@ -51,7 +52,16 @@ impl<'a> Outcomes<'a> {
         if let Some(added) = self.added.get(scope) {
             return Ok(Some(added.clone()));
         }
-        Ok(self.read(scope)?.map(|(record, _)| record))
+        let key = OutcomeKey {
+            partition: self.rows.partition,
+            scope: scope.clone(),
+        };
+        read_value(
+            self.rows.store,
+            Family::Idempotency,
+            &key.encode(),
+            stored::decode_record,
+        )
     }
 
     /// Returns the count and total size of the idempotency records, first for the whole partition
@@ -97,42 +107,82 @@ impl<'a> Outcomes<'a> {
         if mutation::is_on(Mutation::ForgetIdempotency) {
             return Ok(());
         }
-        let (key, time_key) = self.keys(&scope, record.at);
-        let value = stored::encode_record(&record);
-        let size_bytes = size_of_entry(&key, &time_key, &value);
+        self.decided.push((scope.clone(), record.clone()));
+        self.add(scope, record)
+    }
+
+    fn add(&mut self, scope: IdempotencyScope, record: IdempotencyRecord) -> Result<(), ReadError> {
+        let size_bytes = self.size_of(&scope, &record);
         self.update_tallies(&scope, |current| IdempotencyTally {
             records: current.records + 1,
             bytes: current.bytes + size_bytes,
         })?;
-        self.writes.put(Family::Idempotency, &key, &value);
-        self.writes.put(Family::Idempotency, &time_key, &[]);
-        self.added.insert(scope.clone(), record.clone());
-        self.decided.push((scope, record));
+        self.added.insert(scope, record);
         Ok(())
+    }
+
+    /// Deletes a record and its time index key.
+    fn remove(&mut self, scope: &IdempotencyScope, record: &IdempotencyRecord) -> Result<(), ReadError> {
+        let size_bytes = self.size_of(scope, record);
+        self.update_tallies(scope, |current| IdempotencyTally {
+            records: current.records.saturating_sub(1),
+            bytes: current.bytes.saturating_sub(size_bytes),
+        })?;
+        let (key, time_key) = self.keys(scope, record.at);
+        self.writes.delete(Family::Idempotency, &key);
+        self.writes.delete(Family::Idempotency, &time_key);
+        self.added.remove(scope);
+        Ok(())
+    }
+
+    /// Stores records from a commit or a resync. No limit applies, because the region that created
+    /// a record has admitted it.
+    pub(super) fn merge(&mut self, outcomes: &[DecidedOutcome]) -> Result<(), ReadError> {
+        for (scope, record) in outcomes.iter().filter(|(_, record)| record.is_replicated()) {
+            match self.get(scope)? {
+                Some(stored) if record.supersedes(&stored) => self.remove(scope, &stored)?,
+                Some(_) => continue,
+                None => {}
+            }
+            self.add(scope.clone(), record.clone())?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether [`Self::take_replicated`] would return any record.
+    pub(super) fn has_replicated(&self) -> bool {
+        self.decided.iter().any(|(_, record)| record.is_replicated())
+    }
+
+    /// Returns the new records that the local commit must carry.
+    pub(super) fn take_replicated(&mut self) -> Vec<DecidedOutcome> {
+        self.decided
+            .extract_if(.., |(_, record)| record.is_replicated())
+            .collect()
     }
 
     /// Purges the records in `aged`, unless they have been replaced.
     pub(super) fn purge(&mut self, aged: &[AgedOutcome]) -> Result<(), ReadError> {
         for (at, scope) in aged {
-            let (key, time_key) = self.keys(scope, *at);
-            if let Some((record, size_bytes)) = self.read(scope)? {
-                // The record and its time index key have been replaced since the scan.
-                if record.at != *at {
-                    continue;
-                }
-                self.update_tallies(scope, |current| IdempotencyTally {
-                    records: current.records.saturating_sub(1),
-                    bytes: current.bytes.saturating_sub(size_bytes),
-                })?;
-                self.writes.delete(Family::Idempotency, &key);
+            if let Some(record) = self.get(scope)?.filter(|record| record.at == *at) {
+                self.remove(scope, &record)?;
+            } else {
+                let (_, time_key) = self.keys(scope, *at);
+                self.writes.delete(Family::Idempotency, &time_key);
             }
-            self.writes.delete(Family::Idempotency, &time_key);
         }
         Ok(())
     }
 
-    /// Appends all changes to `writes` and returns the new outcomes.
-    pub(super) fn write_into(self, writes: &mut WriteSet) -> Vec<DecidedOutcome> {
+    /// Appends all changes to `writes` and returns the new outcomes that no commit carries.
+    pub(super) fn write_into(mut self, writes: &mut WriteSet) -> Vec<DecidedOutcome> {
+        // Key order gives the same bytes on the leader and on followers (invariant 18).
+        for (scope, record) in &self.added {
+            let (key, time_key) = self.keys(scope, record.at);
+            self.writes
+                .put(Family::Idempotency, &key, &stored::encode_record(record));
+            self.writes.put(Family::Idempotency, &time_key, &[]);
+        }
         writes.append(self.writes);
         // Write only changed tallies, because followers do not load tallies that the leader merely
         // read (invariant 18).
@@ -158,15 +208,10 @@ impl<'a> Outcomes<'a> {
         (OutcomeKey { partition, scope }.encode(), time_key.encode())
     }
 
-    /// Reads a record and its stored size in bytes.
-    fn read(&self, scope: &IdempotencyScope) -> Result<Option<(IdempotencyRecord, u64)>, ReadError> {
-        // Times have a fixed-width encoding, so any time yields the right key length.
-        let (key, time_key) = self.keys(scope, WallTime::default());
-        let Some(value) = self.rows.store.get(Family::Idempotency, &key)? else {
-            return Ok(None);
-        };
-        let size_bytes = size_of_entry(&key, &time_key, &value);
-        Ok(Some((stored::decode_record(&value)?, size_bytes)))
+    /// Returns the stored size of a record, including both of its keys.
+    fn size_of(&self, scope: &IdempotencyScope, record: &IdempotencyRecord) -> u64 {
+        let (key, time_key) = self.keys(scope, record.at);
+        (key.len() + time_key.len() + stored::encode_record(record).len()) as u64
     }
 }
 
@@ -190,23 +235,27 @@ pub fn expired_outcomes(
     retention: Duration,
 ) -> Result<Vec<AgedOutcome>, ReadError> {
     let mut expired = Vec::new();
-    let range = OutcomeTimeKey::range(partition);
-    scan(store, Family::Idempotency, &range, |key, _| {
-        let key = OutcomeTimeKey::decode(key)?;
-        // Keys are ordered by time, so no record after the first unexpired one has expired.
-        if !idempotency::is_expired(key.at, now, retention) || expired.len() == limits::IDEMPOTENCY_SWEEP_MAX
-        {
-            return Ok(ControlFlow::Break(()));
-        }
-        expired.push((key.at, key.scope));
-        Ok(ControlFlow::Continue(()))
-    })?;
+    let retry_window = Duration::from_secs(limits::RETRY_WINDOW_SECONDS);
+    for (range, retention) in [
+        (OutcomeTimeKey::range(partition), retention),
+        (
+            OutcomeTimeKey::implicit_range(partition),
+            retention.min(retry_window),
+        ),
+    ] {
+        scan(store, Family::Idempotency, &range, |key, _| {
+            let key = OutcomeTimeKey::decode(key)?;
+            // Keys are ordered by time, so no record after the first unexpired one has expired.
+            if !idempotency::is_expired(key.at, now, retention)
+                || expired.len() == limits::IDEMPOTENCY_SWEEP_MAX
+            {
+                return Ok(ControlFlow::Break(()));
+            }
+            expired.push((key.at, key.scope));
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
     Ok(expired)
-}
-
-/// Returns the stored size of a record, including both of its keys.
-fn size_of_entry(key: &[u8], time_key: &[u8], value: &[u8]) -> u64 {
-    (key.len() + time_key.len() + value.len()) as u64
 }
 
 #[cfg(test)]

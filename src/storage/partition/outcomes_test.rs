@@ -96,6 +96,7 @@ impl Partition {
         for (range, counts) in [
             (OutcomeKey::range(PARTITION), true),
             (OutcomeTimeKey::range(PARTITION), false),
+            (OutcomeTimeKey::implicit_range(PARTITION), false),
         ] {
             let mut visit = |key: &[u8], value: &[u8]| {
                 found.records += u64::from(counts);
@@ -257,4 +258,70 @@ fn exhausted_share_rejects_only_that_holders_new_keys() {
     assert_eq!(results[0], Err(TransactionRejection::Full(half)));
     assert_eq!(value(&results[1]), (1, true));
     assert_eq!(value(&results[2]), (6, false));
+}
+
+fn implicit(number: u8, precondition: Precondition) -> Transaction {
+    let mut transaction = add("a", 1, number);
+    transaction.writes[0].precondition = precondition;
+    let keyed = transaction.idempotency.as_mut().unwrap();
+    keyed.scope.key = IdempotencyKey::implicit(keyed.fingerprint);
+    transaction
+}
+
+#[test]
+fn implicit_keys_expire_after_the_retry_window() {
+    let mut partition = Partition::new();
+    partition.submit(at(1), &[add("a", 1, 1)]);
+    partition.submit(at(2), &[implicit(2, Precondition::None)]);
+    let window = limits::RETRY_WINDOW_SECONDS * 1_000_000;
+    assert_eq!(partition.sweep(at(window + 1)), 0);
+    assert_eq!(partition.sweep(at(window + 2)), 1);
+    let (counted, found) = partition.tallies();
+    assert_eq!((counted, counted.records), (found, 1));
+}
+
+#[test]
+fn implicit_keys_are_omitted_when_storage_is_scarce() {
+    let origin = ReplicaId {
+        region: "us".parse().unwrap(),
+        incarnation: Incarnation::FIRST,
+    };
+    let transactions = [implicit(1, Precondition::None), implicit(2, Precondition::Exists)];
+    for (used, records) in [(49, 2), (50, 1), (100, 0)] {
+        let mut partition = Partition::new();
+        let (results, _) = partition.build(at(1), |builder| {
+            builder.limit_outcomes("shop".parse().unwrap(), used, 100);
+            builder.add_writes(origin, Hlc(1), at(1), &transactions).unwrap();
+        });
+        assert_eq!(value(&results[1]), (2, false));
+        assert_eq!(partition.tallies().0.records, records);
+    }
+}
+
+#[test]
+fn replicated_outcome_replaces_a_pin_and_a_lookup_stores_nothing() {
+    let mut partition = Partition::new();
+    let mut pin = add("a", 1, 1);
+    for (region, records) in [("us", 0), ("eu", 1)] {
+        pin.idempotency.as_mut().unwrap().pin_to = Some(Box::new(region.parse().unwrap()));
+        partition.submit(at(1), std::slice::from_ref(&pin));
+        assert_eq!(partition.tallies().0.records, records);
+    }
+    let record = IdempotencyRecord {
+        fingerprint: Fingerprint([1; 32]),
+        at: at(2),
+        outcome: Ok(Vec::new()),
+    };
+    let rows = StoredRows {
+        store: partition.store.as_ref(),
+        partition: PARTITION,
+    };
+    let mut outcomes = Outcomes::new(&rows);
+    outcomes.merge(&[(scope("a"), record.clone())]).unwrap();
+    let mut writes = WriteSet::new();
+    outcomes.write_into(&mut writes);
+    partition.store.write(&[writes], Durability::Synced).unwrap();
+    assert_eq!(Outcomes::new(&rows).get(&scope("a")).unwrap(), Some(record));
+    let (counted, found) = partition.tallies();
+    assert_eq!((counted, counted.records), (found, 1));
 }

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 
 use crate::model::digest::{DigestSum, LeafId, RowHasher};
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
@@ -54,6 +55,15 @@ pub struct SentChunk {
 /// The snapshot sections sent to another region: the partition state (which includes the version
 /// vector), the lineage, the digest and the rows.
 const CROSS_REGION_SECTIONS: [Section; 4] = [Section::State, Section::Lineage, Section::Digest, Section::Row];
+
+/// [`CROSS_REGION_SECTIONS`] and the idempotency records.
+const RESYNC_SECTIONS: [Section; 5] = [
+    Section::State,
+    Section::Lineage,
+    Section::Digest,
+    Section::Outcome,
+    Section::Row,
+];
 
 /// A point-in-time snapshot of a partition, read in chunks.
 pub struct SnapshotSource {
@@ -174,6 +184,17 @@ impl SnapshotSource {
     /// first chunk is read.
     pub fn for_remote_region(mut self, wanted: RowSelection) -> Self {
         (self.sections, self.wanted) = (&CROSS_REGION_SECTIONS, wanted);
+        self.progress = Progress::start(self.partition, self.id, self.sections);
+        self
+    }
+
+    /// Like [`Self::for_remote_region`], but a snapshot of all rows includes the idempotency
+    /// records if `level` replicates them.
+    pub fn for_resync(mut self, wanted: RowSelection, level: FeatureLevel) -> Self {
+        if level < FeatureLevel::V3 || wanted != RowSelection::default() {
+            return self.for_remote_region(wanted);
+        }
+        self.sections = &RESYNC_SECTIONS;
         self.progress = Progress::start(self.partition, self.id, self.sections);
         self
     }

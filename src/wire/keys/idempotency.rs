@@ -2,7 +2,7 @@
 //! contiguous range. There are three kinds:
 //!
 //! - Records, keyed by namespace and idempotency key.
-//! - A time index, used to find expired records.
+//! - A time index, used to find expired records. Implicit keys expire sooner and have their own.
 //! - Tallies of the record count and total size.
 
 use crate::model::hlc::WallTime;
@@ -15,6 +15,7 @@ use crate::wire::keys::{KeyReader, push_namespace};
 const OUTCOME_TAG: u8 = 0x01;
 const TIME_TAG: u8 = 0x02;
 const TALLY_TAG: u8 = 0x03;
+const IMPLICIT_TIME_TAG: u8 = 0x04;
 
 /// The key of an idempotency record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,7 +67,12 @@ pub struct OutcomeTimeKey {
 impl OutcomeTimeKey {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = key_prefix(self.partition, TIME_TAG);
+        let tag = if self.scope.key.is_implicit() {
+            IMPLICIT_TIME_TAG
+        } else {
+            TIME_TAG
+        };
+        let mut bytes = key_prefix(self.partition, tag);
         bytes.extend_from_slice(&self.at.as_micros().to_be_bytes());
         push_scope(&mut bytes, &self.scope);
         bytes
@@ -78,11 +84,26 @@ impl OutcomeTimeKey {
     /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("an idempotency time index key", bytes);
-        Ok(Self {
-            partition: read_partition(&mut reader, TIME_TAG)?,
+        let is_implicit = bytes.get(2) == Some(&IMPLICIT_TIME_TAG);
+        let tag = if is_implicit { IMPLICIT_TIME_TAG } else { TIME_TAG };
+        let key = Self {
+            partition: read_partition(&mut reader, tag)?,
             at: WallTime::from_micros(reader.u64()?),
             scope: read_scope(reader)?,
-        })
+        };
+        if key.scope.key.is_implicit() != is_implicit {
+            return Err(DecodeError::new(
+                "an idempotency time index key",
+                "it is in the wrong index",
+            ));
+        }
+        Ok(key)
+    }
+
+    /// Like [`Self::range`], for the records of implicit keys.
+    #[must_use]
+    pub fn implicit_range(partition: PartitionId) -> KeyRange {
+        KeyRange::from_prefix(key_prefix(partition, IMPLICIT_TIME_TAG))
     }
 
     /// Returns the range of a partition's time index, which sorts oldest first.

@@ -81,7 +81,11 @@ async function send(method, url, { query, json, body, headers, target, placement
     redirect: "manual",
     cache: "no-store",
     signal: signal ?? AbortSignal.timeout(TIMEOUT_MS),
-  }).catch(() => Promise.reject(requestError(0)));
+  }).catch(() => {
+    const error = requestError(0);
+    if (method !== "GET") error.message += " The change may have been applied.";
+    throw error;
+  });
   if (response.type === "opaqueredirect")
     throw requestError(
       307,

@@ -4,14 +4,20 @@
 use std::borrow::Cow;
 
 use axum::http::HeaderValue;
+use tokio::time::Instant;
 
+use crate::admission::Admission;
 use crate::api::headers::ATOLL_CONTEXT;
 use crate::api::http_request::HttpRequest;
 use crate::api::path;
 use crate::api::problem::Problem;
+use crate::api::state::DataApi;
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::registers;
+use crate::coordinator::retries::Retry;
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
+use crate::model::ids::RegionId;
+use crate::model::request::Request;
 
 /// Returns the data needed to recognize a retry of this request: the idempotency key, scoped to the
 /// namespace, and a fingerprint of the request.
@@ -56,6 +62,35 @@ pub(super) fn request_idempotency(
         fingerprint: Fingerprint::from_parts(&parts),
         pin_to: None,
     })
+}
+
+/// Handles `Atoll-Retry`, whose value `earlier` is the region that received an earlier attempt.
+pub(super) async fn prepare_retry(
+    api: &DataApi,
+    request: &mut Request,
+    earlier: &HeaderValue,
+    admission: &Admission,
+) -> Result<(), Problem> {
+    let earlier = earlier
+        .to_str()
+        .ok()
+        .and_then(|name| name.parse::<RegionId>().ok());
+    if earlier.is_none() {
+        return Err(Problem::invalid(
+            "the header Atoll-Retry is invalid: name the region that received the first attempt",
+        ));
+    }
+    let started_at = Instant::now();
+    let retry = Retry {
+        executor: &api.executor,
+        admission,
+        namespace: &request.namespace,
+    };
+    let key = request.partition_key().map(|(_, key)| key);
+    retry.prepare(request, earlier, retry.catch_up(key)).await?;
+    // An unreachable region must not use up all of a short timeout.
+    *request = request.after(started_at.elapsed().min(request.timeout / 2));
+    Ok(())
 }
 
 /// Canonicalizes JSON by removing whitespace and sorting object keys. Many libraries do not

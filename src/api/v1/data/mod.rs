@@ -106,6 +106,9 @@ pub(crate) async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut Req
             let (mut request, mut conditions) = request::read(api, http, body, &admission).await?;
             let wants_siblings = http.query.flag("siblings")?;
             let write_only = WriteOnly::restrict(api, http, &mut request)?;
+            if let Some(earlier) = http.headers.get("atoll-retry") {
+                Box::pin(idempotency::prepare_retry(api, &mut request, earlier, &admission)).await?;
+            }
             let session = request::start_session(api, http, &mut request, &admission).await;
             let mut response = api.executor.execute(&request, &admission).await;
             if let Some(session) = session {

@@ -367,7 +367,17 @@ async fn put(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let request = change_request(api, http, &data_headers, change.try_into()?)?;
     let location = Box::pin(placed::assign(api, &request, placement, placements)).await?;
     if location != api.executor.scope.name() {
-        let result = api.executor.placements.execute(location, &request).await?;
+        let result = api
+            .executor
+            .placements
+            .execute(location, &request)
+            .await
+            .map_err(|error| match error {
+                RegionError::Unavailable { .. } | RegionError::TimedOut { .. } => {
+                    error.after_commit("the namespace is bound to its placement")
+                }
+                rejection => rejection,
+            })?;
         return Ok(render(api, http, &data_headers, &request, result, &request.session).await?);
     }
     Ok(execute(api, http, &data_headers, &request).await)
@@ -387,8 +397,16 @@ async fn delete(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
         && !api.settings_store.is_retry(idempotency.as_ref()).await?
     {
         Box::pin(api.executor.placements.check_no_object_lock(Some(tenant))).await?;
-        api.access_keys.revoke_tenant(tenant).await?;
-        api.executor.placements.drop_tenant(&request).await?;
+        let started = |error: RegionError| error.after_commit("the drop of the tenant has started");
+        api.access_keys.revoke_tenant(tenant).await.map_err(started)?;
+        api.executor
+            .placements
+            .drop_tenant(&request)
+            .await
+            .map_err(started)?;
+        let response = Box::pin(api.executor.execute(&request, &http.admission())).await;
+        let output = response.result.map_err(started)?;
+        return Ok(render(api, http, &data_headers, &request, output.value, &output.session).await?);
     }
     Ok(execute(api, http, &data_headers, &request).await)
 }

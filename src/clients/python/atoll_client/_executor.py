@@ -1,7 +1,7 @@
 """Retries and failover.
 
 Invariant: once a write that is not repeatable may have run in a region, it runs in no other
-region, because idempotency keys are local to a region. An endpoint can lead to another region at any
+region, because outcomes replicate asynchronously. An endpoint can lead to another region at any
 time, so nodes enforce the invariant through `Atoll-Expect-Region`.
 
 A redirect only selects among the configured endpoints. Its URLs are never used, so a response cannot
@@ -112,7 +112,7 @@ class Executor:
                 names = required, endpoint.region
                 region = next((name for name in names if name and name != endpoint.url), UNKNOWN_REGION)
                 try:
-                    return await self.attempt(call, endpoint, region), endpoint
+                    return await self.attempt(call, endpoint, region, uncertain_region), endpoint
                 except AtollError as error:
                     endpoint.report(error)
                     has_moved = isinstance(error, Rejected) and error.code == "wrong_region"
@@ -156,12 +156,12 @@ class Executor:
             await self.io.sleep(0.005)
         return self.router.choose(call.namespace, failures, region, self.config.get("preferred_region"))
 
-    async def attempt(self, call: Call[T], endpoint: Endpoint, region: str) -> T:
+    async def attempt(self, call: Call[T], endpoint: Endpoint, region: str, earlier: str | None) -> T:
         request = self.io.http.build_request(
             call.method,
             endpoint.url + call.path,
             json=call.body,
-            headers=await self.headers(call, region),
+            headers=await self.headers(call, region, earlier),
             timeout=httpx.Timeout(
                 self.stall_timeout if call.stream else self.attempt_timeout, connect=self.attempt_timeout / 2
             ),
@@ -179,13 +179,14 @@ class Executor:
         kind = PreconditionFailed if response.status_code == 412 else Rejected
         raise kind(response.status_code, response.content, response.headers.get("retry-after", ""))
 
-    async def headers(self, call: Call[T], region: str) -> dict[str, str]:
+    async def headers(self, call: Call[T], region: str, earlier: str | None) -> dict[str, str]:
         credentials = self.config.get("credentials")
         provided = credentials() if callable(credentials) else credentials
         token = await provided if inspect.isawaitable(provided) else provided
         headers = {
             "authorization": token and f"Bearer {token.strip()}",
             "idempotency-key": call.idempotency_key,
+            "atoll-retry": call.idempotency_key and earlier,
             "atoll-session": call.scope and self.session.header(call.scope, region),
             "atoll-expect-region": (call.scope or self.region) and region,
             # Each attempt to open a stream resolves the host name again.

@@ -1,7 +1,7 @@
 //! Retries and failover for one call.
 //!
 //! Invariant: once a write that is not repeatable may have run in a region, it runs in no other
-//! region, because idempotency keys are local to a region. An endpoint can lead to another region at
+//! region, because outcomes replicate asynchronously. An endpoint can lead to another region at
 //! any time, so nodes enforce the invariant through `Atoll-Expect-Region`.
 //!
 //! A redirect only selects among the configured endpoints. Its URLs are never used, so a response
@@ -111,6 +111,7 @@ impl<'a> Attempts<'a> {
             request.set_header("atoll-session", (!session.is_empty()).then_some(&session))?;
             request.set_header("atoll-consistency", config.consistency.map(Consistency::as_str))?;
             request.set_header("idempotency-key", self.write.map(|write| write.key))?;
+            request.set_header("atoll-retry", self.write.and(self.uncertain_region.as_deref()))?;
         }
         Ok(request)
     }
@@ -125,7 +126,7 @@ impl<'a> Attempts<'a> {
             self.redirects += 1;
             return self.choose().await;
         }
-        if (error.may_have_run() || is_internal) && self.known_region().is_some() {
+        if error.may_have_run() && self.known_region().is_some() {
             self.uncertain_region.get_or_insert_with(|| self.region.clone());
         }
         if !(error.is_temporary()

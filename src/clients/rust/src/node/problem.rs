@@ -70,15 +70,19 @@ impl Problem {
         }
     }
 
-    /// Creates a problem from another protocol's error, such as S3's. The request is treated as not
-    /// committed.
+    /// Creates a problem from another protocol's error, such as S3's. Such an error has no commit
+    /// status, so the outcome of a server error is unknown.
     pub fn new(status: u16, code: String, detail: String) -> Self {
         Self {
             status,
             code,
             detail,
             regions: Box::default(),
-            committed: Committed::No,
+            committed: if status >= 500 {
+                Committed::Unknown
+            } else {
+                Committed::No
+            },
         }
     }
 
@@ -108,7 +112,7 @@ impl Problem {
     /// Returns whether the request may have taken effect despite the error. This includes transient
     /// errors from a proxy, which may have timed out while the node executed the request.
     pub fn may_have_run(&self) -> bool {
-        self.committed != Committed::No || (self.code.is_empty() && self.is_temporary())
+        self.committed != Committed::No || self.is_internal() || (self.code.is_empty() && self.is_temporary())
     }
 
     /// Returns whether the write is durable in the region that received it, despite the error.
@@ -184,6 +188,9 @@ mod tests {
             assert!(problem.is_temporary());
         }
         assert!(Problem::parse(504, b"<html>").may_have_run());
+        assert!(Problem::parse(500, br#"{"code":"internal"}"#).may_have_run());
+        assert!(Problem::new(503, "ServiceUnavailable".to_owned(), String::new()).may_have_run());
+        assert!(!Problem::parse(507, br#"{"code":"quota_exceeded"}"#).may_have_run());
     }
 
     #[test]

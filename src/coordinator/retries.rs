@@ -1,0 +1,168 @@
+//! Prepares the retry of a write whose earlier attempt may have run in another region
+//! (decision 0105).
+//!
+//! An outcome replicates with its write. A region therefore recognizes the retry once it has caught
+//! up with the region that executed the earlier attempt.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use crate::admission::Admission;
+use crate::admission::pools::Queue;
+use crate::coordinator::execution::barrier;
+use crate::coordinator::executor::Executor;
+use crate::coordinator::regions::{RegionRoute, Regions};
+use crate::model::errors::RegionError;
+use crate::model::idempotency::{Idempotency, Outcome};
+use crate::model::ids::{Key, Namespace, RegionId};
+use crate::model::limits;
+use crate::model::region_list::MemberState;
+use crate::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
+use crate::model::results::QueryResult;
+use crate::model::session::{Consistency, SessionToken};
+use crate::ports::clock::Clock as _;
+
+/// Maximum wait for another region's writes. Allows for three intercontinental round trips.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The retry of a write to a namespace.
+pub(crate) struct Retry<'a> {
+    pub(crate) executor: &'a Executor,
+    pub(crate) admission: &'a Admission,
+    pub(crate) namespace: &'a Namespace,
+}
+
+impl Retry<'_> {
+    fn regions(&self) -> &Regions {
+        &self.executor.forwarder.regions
+    }
+
+    /// Makes the outcome of an earlier attempt available to `request`. `earlier` is the region that
+    /// received that attempt, if the client has reported it. `catching_up` runs [`Self::catch_up`],
+    /// and is awaited only if necessary.
+    ///
+    /// # Errors
+    /// Reports an unknown outcome if the write must not be repeated, and a region that is likely to
+    /// have executed it is unreachable.
+    pub(crate) async fn prepare(
+        &self,
+        request: &Request,
+        earlier: Option<RegionId>,
+        catching_up: impl Future<Output = Vec<RegionId>>,
+    ) -> Result<(), RegionError> {
+        let Action::Write(transaction) = &request.action else {
+            return Ok(());
+        };
+        let Some((keyed, write)) = transaction.idempotency.as_ref().zip(transaction.writes.first()) else {
+            return Ok(());
+        };
+        let is_for_home = self.executor.effective_level(request) == Some(Consistency::Strong)
+            || (transaction.is_for_objects() && transaction.is_conditional())
+            || self
+                .executor
+                .namespaces
+                .read(self.namespace, |config| config.writes_at_home);
+        let deposed = self.deposed_home();
+        // After an orderly handover, the home has all outcomes of its predecessors.
+        if is_for_home && deposed.is_none() {
+            return Ok(());
+        }
+        let is_required = |region: &RegionId| {
+            if is_for_home {
+                return deposed == Some(*region);
+            }
+            let is_leaving = self.regions().peers.list().state(region) == Some(MemberState::Leaving);
+            transaction.needs_deduplication() && (earlier == Some(*region) || is_leaving)
+        };
+        let Some(region) = catching_up.await.into_iter().find(is_required) else {
+            return Ok(());
+        };
+        match self.stored_outcome(&write.key, keyed.clone()).await {
+            Ok(Some(_)) => Ok(()),
+            _ => Err(unknown_outcome(region)),
+        }
+    }
+
+    /// Returns the former home region, if it was replaced by force so recently that an earlier
+    /// attempt may have reached it.
+    fn deposed_home(&self) -> Option<RegionId> {
+        let namespaces = &self.executor.namespaces;
+        let takeover = namespaces.read(self.namespace, |config| config.takeover.clone())?;
+        let moved_at = namespaces.home_version(self.namespace)?.hlc.wall();
+        let window = Duration::from_secs(limits::RETRY_WINDOW_SECONDS);
+        let is_recent = self.executor.writer.clock.now() < moved_at.plus(window);
+        (is_recent && takeover.needs?.is_empty()).then_some(takeover.from)
+    }
+
+    /// Waits briefly for the other regions' writes to the partition of `key`, or to all partitions.
+    /// Returns the regions whose writes may still be missing.
+    pub(crate) async fn catch_up(&self, key: Option<&Key>) -> Vec<RegionId> {
+        let mut regions = self.regions().all();
+        regions.retain(|region| *region != self.executor.identity.region);
+        let waits = regions.into_iter().map(|region| async move {
+            let result = timeout(CATCH_UP_TIMEOUT, self.catch_up_with(region, key)).await;
+            (!matches!(result, Ok(Ok(())))).then_some(region)
+        });
+        join_all(waits).await.into_iter().flatten().collect()
+    }
+
+    async fn catch_up_with(&self, region: RegionId, key: Option<&Key>) -> Result<(), RegionError> {
+        let request = barrier(self.namespace, key, CATCH_UP_TIMEOUT);
+        let route = RegionRoute::new(region, "which may have applied an earlier attempt");
+        let permit = self.admission.acquire(Queue::RegionQueries).await;
+        let response = self
+            .regions()
+            .execute_in(&route, &request, CATCH_UP_TIMEOUT)
+            .await?;
+        drop(permit);
+        let mut session = SessionToken::default();
+        session.observe(region, response.result?.session.timestamp(region));
+        let subrequests = self.executor.subrequests(self.admission);
+        let barriers = &self.executor.forwarder.barriers;
+        barriers
+            .acquire(subrequests, &request, region, &session, CATCH_UP_TIMEOUT)
+            .await
+    }
+
+    /// Returns the outcome that this region has stored for a write to `key`.
+    ///
+    /// # Errors
+    /// Fails if the partition is unavailable, or has no room for outcomes and may have omitted this
+    /// outcome.
+    pub(crate) async fn stored_outcome(
+        &self,
+        key: &Key,
+        mut keyed: Idempotency,
+    ) -> Result<Option<Outcome>, RegionError> {
+        keyed.pin_to = Some(Box::new(self.executor.identity.region));
+        // The write only selects the partition, and is never executed.
+        let operation = Operation::DeleteFlag;
+        let write = WriteRequest::new(self.namespace.clone(), key.clone(), Precondition::None, operation);
+        let mut transaction = Transaction::single(write);
+        transaction.idempotency = Some(keyed);
+        let mut request = Request::new(self.namespace.clone(), Action::Write(transaction));
+        // A replayed success must be as durable as the namespace requires.
+        request.consistency = None;
+        if self.executor.effective_level(&request) != Some(Consistency::GlobalQuorum) {
+            request.consistency = Some(Consistency::LocalQuorum);
+        }
+        match self.executor.subrequests(self.admission).execute(request).await? {
+            QueryResult::Written(written) if written.pinned_region().is_some() => Ok(None),
+            QueryResult::Written(written) => Ok(Some(written.outcome)),
+            _ => Err(RegionError::unexpected()),
+        }
+    }
+}
+
+/// Builds the error for a retry whose earlier attempt may have run in an unavailable region.
+pub(crate) fn unknown_outcome(region: RegionId) -> RegionError {
+    RegionError::Unavailable {
+        reason: format!(
+            "an earlier attempt of this write may have been applied in {region}, which is \
+             unavailable: retry when that region returns, or read the data if it is permanently lost"
+        ),
+        outcome_unknown: true,
+    }
+}

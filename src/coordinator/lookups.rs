@@ -22,6 +22,7 @@ use crate::model::bucket::ObjectQuery;
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::{Consistency, SessionToken};
@@ -29,6 +30,7 @@ use crate::telemetry::counts::NodeCounters;
 use crate::topology::link::Link;
 use crate::topology::peer_region::PeerRegion;
 use crate::topology::peer_regions::PeerRegions;
+use crate::wire::namespace::{Setting, record_of};
 use crate::wire::requests::PeerRequest;
 
 /// Maximum wait for a region that keeps sending heartbeats. Allows for several retransmissions, or
@@ -44,8 +46,11 @@ pub(crate) struct RemoteLookups {
     pub(crate) counters: Arc<NodeCounters>,
 }
 
-/// Returns whether `read` requests an object version and `result` reports that it does not exist.
+/// Returns whether `read` requests an object version or a bucket that is missing from `result`.
 pub(crate) fn is_miss(read: &Request, result: &QueryResult) -> bool {
+    if let QueryResult::Configuration(configuration) = result {
+        return configuration.bucket.is_none();
+    }
     let Action::Read(Query::Objects(ObjectQuery::Version { id, .. })) = &read.action else {
         return false;
     };
@@ -80,6 +85,23 @@ impl RemoteLookups {
         admission: &'a Admission,
     ) -> BoxFuture<'a, Result<Option<QueryResult>, RegionError>> {
         Box::pin(self.search(read, admission))
+    }
+
+    /// Fetches a bucket that this node is missing, if another region has it. CreateBucket does not wait
+    /// for regions that are unreachable or lagging.
+    pub(crate) async fn find_bucket(
+        &self,
+        bucket: &Namespace,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        if self.peers.voters().is_empty() || !self.executor.groups.holds(SYSTEM_PARTITION) {
+            return Ok(());
+        }
+        let read = Request {
+            principal: Principal::Operator,
+            ..Request::new(bucket.clone(), Action::Read(Query::Configuration(bucket.clone())))
+        };
+        self.find(&read, admission).await.map(drop)
     }
 
     async fn search(
@@ -139,15 +161,18 @@ impl RemoteLookups {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let subrequests = self.executor.subrequests(admission);
         let barriers = &self.executor.forwarder.barriers;
-        let acquired = Box::pin(barriers.acquire(subrequests, read, holder, session, remaining)).await;
+        let setting = record_of(&read.namespace, Setting::Home);
+        let (namespace, key) = read.partition_key().unwrap_or((&setting.namespace, &setting.key));
+        let target = barrier(namespace, Some(key), remaining);
+        let acquired = Box::pin(barriers.acquire(subrequests, &target, holder, session, remaining)).await;
         let output = Box::pin(self.executor.execute(read, admission)).await.result?;
         if !is_miss(read, &output.value) {
             return Ok(Some(output.value));
         }
         acquired.map(|()| None).map_err(|_| {
             RegionError::unavailable(format!(
-                "the object exists in {holder}, but has not reached this region yet: try again, or read it \
-                 from {holder}"
+                "the object or bucket exists in {holder}, but has not reached this region yet: try again, \
+                 or use {holder}"
             ))
         })
     }

@@ -238,3 +238,16 @@ async fn stricter_consistency_is_not_acknowledged_while_a_region_is_isolated() {
             .contains("<Key>earlier</Key>")
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_bucket_and_object_are_found_through_a_third_region() {
+    let cluster = Cluster::start().await;
+    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    us.pause("eu-west").await;
+    call(us, "PUT /photos").await.expect(200);
+    s3(us, "PUT /photos/k", &[], "new").await.expect(200);
+    for region in [ap, eu] {
+        assert_eq!(call(region, "GET /photos/k").await.text(), "new");
+    }
+    call(eu, "HEAD /missing").await.expect(404);
+}

@@ -130,6 +130,12 @@ impl Call {
         admission: &Admission,
     ) -> Result<RequestContext, S3Error> {
         let namespaces = &self.api.namespaces;
+        // The bucket's policy must arrive before access is decided.
+        if attempt.operation != "CreateBucket"
+            && namespaces.read(attempt.bucket, |config| config.bucket.is_none())
+        {
+            Box::pin(self.pull_bucket(attempt.bucket, admission)).await?;
+        }
         let mut context = attempt.context(&self.head);
         if matches!(
             attempt.operation,

@@ -88,6 +88,8 @@ pub(super) struct Call {
     pub(super) bulk_deadline: OnceLock<Instant>,
     /// Set once a bulk delete has caught up with the other regions.
     pub(super) caught_up: OnceCell<()>,
+    /// The outcome of querying the other regions for a missing bucket.
+    pub(super) bucket_lookup: OnceCell<Result<(), RegionError>>,
     pub(super) trail: Mutex<Trail>,
     /// Limits the policy evaluation work for the request. Shared by all of its access checks,
     /// including the check for each key of a bulk delete.
@@ -162,6 +164,7 @@ impl Call {
             bucket_tags: OnceLock::new(),
             bulk_deadline: OnceLock::new(),
             caught_up: OnceCell::new(),
+            bucket_lookup: OnceCell::new(),
             trail: Mutex::default(),
             policy_budget: PolicyBudget::default(),
             recheck_budget: PolicyBudget::default(),

@@ -186,6 +186,19 @@ impl Call {
         Ok(lookups.find(read, admission).await?.unwrap_or(result))
     }
 
+    /// Queries the other regions for a missing bucket, at most once per request.
+    pub(super) async fn pull_bucket(
+        &self,
+        bucket: &Namespace,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        if self.level() == Some(Consistency::Eventual) {
+            return Ok(());
+        }
+        let find = || self.api.lookups.find_bucket(bucket, admission);
+        self.bucket_lookup.get_or_init(find).await.clone()
+    }
+
     /// Catches up with the other regions, unless this request has already done so.
     pub(super) async fn catch_up_once(&self, bucket: &Namespace, admission: &Admission) {
         let catch_up = || Box::pin(self.api.lookups.catch_up(bucket, admission));

@@ -59,6 +59,7 @@ impl Retry<'_> {
             return Ok(());
         };
         let is_for_home = self.executor.effective_level(request) == Some(Consistency::Strong)
+            || request.creates_bounded_counter()
             || (transaction.is_for_objects() && transaction.is_conditional())
             || self
                 .executor

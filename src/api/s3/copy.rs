@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, StatusCode};
 use s3s::dto::{
-    CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, ETag, MetadataDirective,
+    Checksum, CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, ETag, MetadataDirective,
     TaggingDirective,
 };
 use s3s::{S3Error, S3Request, S3Response, S3Result};
@@ -23,9 +23,8 @@ use crate::api::s3::conditions::Conditions;
 use crate::api::s3::encryption::{Protection, Purpose};
 use crate::api::s3::errors::{invalid_argument, invalid_request, not_implemented};
 use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers, stored_metadata};
-use crate::api::s3::objects::write_version;
+use crate::api::s3::objects::{Written, write_version};
 use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::retries::Replay;
 use crate::api::s3::storage_class;
 use crate::api::s3::{acl, checksums, lifecycle, lock, routing, tags, versions};
 use crate::model::ids::{Key, SubKey};
@@ -318,6 +317,25 @@ async fn write_condition(
     })
 }
 
+/// Describes the stored copy. An earlier attempt may have copied another version of the source, to
+/// which `etag` and `sums` do not apply.
+fn copy_result(written: &Written, etag: String, sums: Checksum) -> CopyObjectResult {
+    let (etag, sums) = match &written.original_etag {
+        Some(original) if *original != etag => (original.clone(), Checksum::default()),
+        _ => (etag, sums),
+    };
+    CopyObjectResult {
+        checksum_crc32: sums.checksum_crc32,
+        checksum_crc32c: sums.checksum_crc32c,
+        checksum_crc64nvme: sums.checksum_crc64nvme,
+        checksum_sha1: sums.checksum_sha1,
+        checksum_sha256: sums.checksum_sha256,
+        checksum_type: sums.checksum_type,
+        e_tag: Some(ETag::Strong(etag)),
+        last_modified: Some(time(written.at)),
+    }
+}
+
 pub(super) async fn copy(
     call: &Call,
     request: S3Request<CopyObjectInput>,
@@ -363,27 +381,8 @@ pub(super) async fn copy(
     let written = write_version(call, &bucket, &key, version, condition, None).await?;
     // The data must stay pinned until the record refers to it.
     drop(stored);
-    if written
-        .original_etag
-        .as_ref()
-        .is_some_and(|original| *original != etag)
-    {
-        return Ok(S3Response::with_headers(
-            Replay::replay(call, written),
-            protection.headers(),
-        ));
-    }
     let output = CopyObjectOutput {
-        copy_object_result: Some(CopyObjectResult {
-            checksum_crc32: sums.checksum_crc32,
-            checksum_crc32c: sums.checksum_crc32c,
-            checksum_crc64nvme: sums.checksum_crc64nvme,
-            checksum_sha1: sums.checksum_sha1,
-            checksum_sha256: sums.checksum_sha256,
-            checksum_type: sums.checksum_type,
-            e_tag: Some(ETag::Strong(etag)),
-            last_modified: Some(time(written.at)),
-        }),
+        copy_object_result: Some(copy_result(&written, etag, sums)),
         copy_source_version_id: source.id(),
         expiration,
         version_id: written.id,

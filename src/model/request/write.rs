@@ -15,7 +15,7 @@ use crate::model::limits;
 use crate::model::lock::{LockChange, LockRejection};
 use crate::model::notification::Notification;
 use crate::model::policy::Permission;
-use crate::model::record::{RecordId, RowId, Version};
+use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::rows::Operation;
 use crate::model::rows::bounded::{BoundedOperation, BoundedRejection};
 use crate::model::rows::counter::CounterOverflow;

@@ -688,11 +688,8 @@ impl<'a> EntryBuilder<'a> {
         }
         // Purges must proceed on a nearly full disk, because they free space.
         let commits = &self.entry.commits;
-        if !commits.is_empty()
-            && commits
-                .iter()
-                .all(|encoded| encoded.commit.is_purge() && encoded.trailer.outcomes.is_empty())
-        {
+        let is_purge = |next: &EncodedCommit| next.commit.is_purge() && next.trailer.outcomes.is_empty();
+        if !commits.is_empty() && commits.iter().all(is_purge) {
             self.writes.mark_essential();
         }
         Ok(BuiltEntry {

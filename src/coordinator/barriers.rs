@@ -95,7 +95,7 @@ impl Barriers {
 
     /// Returns whether the feature level supports barriers. A node's first conditional writes wait
     /// briefly if the level is about to become active.
-    async fn is_enabled(&self, timeout: Duration) -> bool {
+    pub(crate) async fn is_enabled(&self, timeout: Duration) -> bool {
         let levels = &self.peers.levels;
         let first_used_at = *self.barrier_state.first_used_at.get_or_init(Instant::now);
         while levels.active() < FeatureLevel::V3 {

@@ -264,12 +264,15 @@ impl KmsKeys {
             ),
             outcome_unknown: true,
         })?;
+        let started =
+            |error: RegionError| error.after_commit("the KMS key was disabled and may be destroyed");
         for key in keys {
             let destroyed = StoredKey { secret: None, ..key };
-            self.store(tenant, &destroyed, admission).await?;
+            self.store(tenant, &destroyed, admission).await.map_err(started)?;
         }
         self.write(tenant, name, [(KmsRecord::Disabled, None)], admission)
-            .await?;
+            .await
+            .map_err(started)?;
         self.confirm(name, admission).await
     }
 

@@ -171,7 +171,8 @@ impl NodeAdmin {
                 if !is_dry_run {
                     let removal = NodeChange::Remove { fewer_replicas: true };
                     for node in lost {
-                        self.change_node(*node, removal).await?;
+                        let removed = self.change_node(*node, removal).await;
+                        removed.map_err(|error| error.after_commit("the placements were recovered"))?;
                     }
                 }
                 RecoveryPlan {

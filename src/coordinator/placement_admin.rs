@@ -147,7 +147,8 @@ impl PlacementAdmin {
         }
         self.change(deadline, &|list| list.set_deleting(name, true))
             .await?;
-        let list = self.membership.latest_list(deadline).await?;
+        let unfinished = |error: RegionError| error.after_commit("the deletion of the placement has started");
+        let list = self.membership.latest_list(deadline).await.map_err(unfinished)?;
         let started = list
             .placement(&name)
             .ok_or(PlacementError::Unknown(name))?
@@ -155,11 +156,13 @@ impl PlacementAdmin {
         let started = started.ok_or(RegionListError::Superseded)?;
         if let Err(error) = self.require_unused(name, deadline).await {
             self.change(deadline, &|list| list.set_deleting(name, false))
-                .await?;
+                .await
+                .map_err(unfinished)?;
             return Err(error);
         }
         self.change(deadline, &|list| list.delete_placement(name, started))
             .await
+            .map_err(unfinished)
     }
 
     async fn require_unused(&self, name: PlacementName, deadline: Instant) -> Result<(), RegionError> {

@@ -472,6 +472,11 @@ impl Call {
         writes: Vec<(Precondition, Operation)>,
     ) -> Result<(Vec<Applied>, Versioning), S3Error> {
         self.authorize_conditions(bucket, key, &writes).await?;
+        if self.invocation.is_some() && self.recorded_invocation().is_none() {
+            // A new cluster is about to activate the feature level that records outcomes.
+            let barriers = &self.api.objects.records.executor.forwarder.barriers;
+            Box::pin(barriers.is_enabled(self.step_timeout())).await;
+        }
         let deadline = Instant::now() + self.step_timeout();
         let namespaces = &self.api.namespaces;
         let (result, versioning) = loop {

@@ -8,6 +8,7 @@ use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 
+use crate::api::placements::switching::{CATCH_UP_HEADER, catch_up};
 use crate::admission::pools::Queue;
 use crate::api::placements::Routed;
 use crate::api::placements::channel::{self, Outgoing, Permits, Side};
@@ -45,10 +46,12 @@ pub(in crate::api) async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8]
     if proxied.is_s3_port {
         request.extensions_mut().insert(s3::S3Port);
     }
+    let is_switch = request.headers_mut().remove(CATCH_UP_HEADER).is_some();
     let checked = inbound::check_trust(api, from, &request, true);
     let responding = async {
         let response = match checked {
             Ok(()) => {
+if is_switch { Box::pin(catch_up(&engine)).await; }
                 engine
                     .execute(s3::gateway::route(request), Routed::Remotely)
                     .await

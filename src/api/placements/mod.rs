@@ -10,6 +10,7 @@ mod outbound;
 mod redirect;
 mod residency;
 mod selection;
+mod switching;
 
 #[cfg(test)]
 pub(super) mod routing_test;
@@ -72,6 +73,7 @@ pub(crate) struct EngineRouter {
     residency: Residency,
     counters: Arc<NodeCounters>,
     latencies: selection::Latencies,
+    last_members: switching::LastMembers,
     rejections: Arc<selection::Rejections>,
     /// The global engine's service. Weak, because that service owns the attached engines.
     global: OnceLock<BackReference<Apis>>,
@@ -83,6 +85,7 @@ impl EngineRouter {
             residency,
             counters,
             latencies: selection::Latencies::default(),
+last_members: switching::LastMembers::default(),
             rejections: Arc::default(),
             global: OnceLock::new(),
         }
@@ -171,6 +174,7 @@ impl EngineRouter {
         }
         let running = settle(|| self.running(engine)).await;
         let running = running.ok_or_else(|| unavailable("the placement is not running on this node"))?;
+        self.last_members.switch_to_local(engine, &running).await;
         Ok(Some(Route::Local(running)))
     }
 

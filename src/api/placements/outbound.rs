@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use tokio::time::timeout;
 
+use crate::api::placements::switching::CATCH_UP_HEADER;
 use crate::admission::pools::Queue;
 use crate::api::NativeApi;
 use crate::api::access::Caller;
@@ -197,6 +198,12 @@ impl<'a> Exchange<'a> {
         connection: &dyn Connection,
         body: &mut RequestBody,
     ) -> Result<Response<Body>, Failure> {
+        let member = connection.peer().region;
+        let headers = &mut self.proxied.request.headers;
+        headers.retain(|(name, _)| name != CATCH_UP_HEADER);
+        if self.api.engines.last_members.get(self.proxied.engine) != Some(member) {
+            headers.push((CATCH_UP_HEADER.to_owned(), "true".into()));
+        }
         let stream = timeout(ACCEPT_TIMEOUT, self.send_head(connection)).await;
         let stream = stream.map_err(|_| Failure::Interrupted)??;
         let (cipher, permits) = (
@@ -209,6 +216,9 @@ impl<'a> Exchange<'a> {
             head = incoming.response() => head,
             Err(problem) = upload(&outgoing, body), if self.proxied.is_streamed => return Err(Failure::Final(problem)),
         };
+        if head.is_some() {
+ self.api.engines.last_members.set(self.proxied.engine, member);
+}
         head.and_then(|head| self.response(head, incoming))
             .ok_or(Failure::Interrupted)
     }

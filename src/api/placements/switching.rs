@@ -1,0 +1,55 @@
+//! Orders a node's requests for a placement when the node switches to another member region
+//! (decision 0106). Clients do not notice the switch, and a delete in the new member must observe
+//! the writes that the previous member acknowledged.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+
+use crate::api::ApiService;
+use crate::coordinator::retries::Retry;
+use crate::model::binding::Location;
+use crate::model::ids::RegionId;
+
+/// Internal header that makes a member run [`catch_up`] before a proxied request.
+pub(super) const CATCH_UP_HEADER: &str = "atoll-catch-up";
+
+/// The member that last responded to a request that this node proxied, for each engine.
+#[derive(Default)]
+pub(super) struct LastMembers(Mutex<BTreeMap<Location, RegionId>>);
+
+impl LastMembers {
+    pub(super) fn get(&self, engine: Location) -> Option<RegionId> {
+        self.0.lock().get(&engine).copied()
+    }
+
+    pub(super) fn set(&self, engine: Location, member: RegionId) {
+        self.0.lock().insert(engine, member);
+    }
+
+    /// Prepares a local engine for a request, if this node proxied the preceding request.
+    pub(super) async fn switch_to_local(&self, engine: Location, service: &ApiService) {
+        if self.get(engine).is_some() {
+            Box::pin(catch_up(service)).await;
+            self.0.lock().remove(&engine);
+        }
+    }
+}
+
+/// Waits until a placement engine has the writes of the other members. Skips unreachable members,
+/// so that the placement stays available during a partition.
+pub(super) async fn catch_up(engine: &ApiService) {
+    let executor = engine.0.native.data.executor.as_ref();
+    let Some(placement) = executor.scope.name() else {
+        return;
+    };
+    // A barrier without a key covers all partitions, so any namespace of the placement will do.
+    let bound = executor.scope.global_namespaces.bindings.bound_to(placement);
+    let namespace = bound.iter().find(|name| !name.is_whole_tenant());
+    if let Some(namespace) = namespace
+        && let Ok(admission) = executor.admitter.admit_unlimited()
+    {
+        let retry = Retry { executor, admission: &admission, namespace };
+        retry.catch_up(None).await;
+    }
+}

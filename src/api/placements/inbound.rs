@@ -8,11 +8,11 @@ use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 
-use crate::api::placements::switching::{CATCH_UP_HEADER, catch_up};
 use crate::admission::pools::Queue;
 use crate::api::placements::Routed;
 use crate::api::placements::channel::{self, Outgoing, Permits, Side};
 use crate::api::placements::outbound::request_context;
+use crate::api::placements::switching::{CATCH_UP_HEADER, catch_up};
 use crate::api::relay::{encode_headers, inbound};
 use crate::api::server::OpenEndedResponse;
 use crate::api::{ApiService, NativeApi, s3};
@@ -51,7 +51,9 @@ pub(in crate::api) async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8]
     let responding = async {
         let response = match checked {
             Ok(()) => {
-if is_switch { Box::pin(catch_up(&engine)).await; }
+                if is_switch {
+                    Box::pin(catch_up(&engine)).await;
+                }
                 engine
                     .execute(s3::gateway::route(request), Routed::Remotely)
                     .await

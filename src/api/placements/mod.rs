@@ -85,7 +85,7 @@ impl EngineRouter {
             residency,
             counters,
             latencies: selection::Latencies::default(),
-last_members: switching::LastMembers::default(),
+            last_members: switching::LastMembers::default(),
             rejections: Arc::default(),
             global: OnceLock::new(),
         }

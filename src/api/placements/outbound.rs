@@ -11,13 +11,13 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use tokio::time::timeout;
 
-use crate::api::placements::switching::CATCH_UP_HEADER;
 use crate::admission::pools::Queue;
 use crate::api::NativeApi;
 use crate::api::access::Caller;
 use crate::api::body::RequestBody;
 use crate::api::placements::channel::{self, Incoming, Outgoing, Permits, Side};
 use crate::api::placements::selection::PinKey;
+use crate::api::placements::switching::CATCH_UP_HEADER;
 use crate::api::placements::{EngineRouter, Remote, Routed};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::relay::{decode_headers, encode_headers};
@@ -217,8 +217,8 @@ impl<'a> Exchange<'a> {
             Err(problem) = upload(&outgoing, body), if self.proxied.is_streamed => return Err(Failure::Final(problem)),
         };
         if head.is_some() {
- self.api.engines.last_members.set(self.proxied.engine, member);
-}
+            self.api.engines.last_members.set(self.proxied.engine, member);
+        }
         head.and_then(|head| self.response(head, incoming))
             .ok_or(Failure::Interrupted)
     }

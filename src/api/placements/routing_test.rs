@@ -338,3 +338,21 @@ async fn rejected_requests_leave_no_keys_even_on_an_empty_disk() {
     let log = fixture.finish().await;
     assert!(log.lines().last().unwrap().contains("shop/?"), "{log}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delete_observes_a_write_that_another_member_acknowledged() {
+    let fixture = Fixture::start(&[], "[replication]\nbatch_delay_ms = 500\n").await;
+    let us = fixture.us();
+    // An idle link ships the first commit immediately.
+    us.request(PUT, &[], "first").await.expect(204);
+    let put = us.request(PUT, &[], "second").await.expect(204);
+    us.set_partitioned(put.header("atoll-region"), true).await;
+    assert_eq!(us.request(GET, &[], "").await.expect(200).body, "second");
+    us.request(&GET.replace("GET", "DELETE"), &[], "")
+        .await
+        .expect(204);
+    us.request(GET, &[("atoll-consistency", "global_quorum")], "")
+        .await
+        .expect(404);
+    fixture.finish().await;
+}

@@ -49,7 +49,11 @@ pub(super) async fn catch_up(engine: &ApiService) {
     if let Some(namespace) = namespace
         && let Ok(admission) = executor.admitter.admit_unlimited()
     {
-        let retry = Retry { executor, admission: &admission, namespace };
+        let retry = Retry {
+            executor,
+            admission: &admission,
+            namespace,
+        };
         retry.catch_up(None).await;
     }
 }

@@ -26,7 +26,7 @@ use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::requests::{PeerRequest, decode_response};
 
-/// Timeout for a node of the same region, which responds from memory.
+/// Minimum timeout for a node of the same region, which responds from memory.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for reaching all regions and applying their changes. Far above the usual lag.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -149,8 +149,8 @@ impl RollbackSurvey {
         if release.is_some_and(|release| release.supported < FeatureLevel::V3) {
             return Ok(None);
         }
-        let response =
-            query::send_request(connection.as_ref(), PeerRequest::Rollback.encode(), NODE_TIMEOUT).await;
+        let limit = NODE_TIMEOUT.max(3 * connection.round_trip());
+        let response = query::send_request(connection.as_ref(), PeerRequest::Rollback.encode(), limit).await;
         Ok(Some(decode_response(&response.map_err(|_| unreachable())?)?))
     }
 }

@@ -182,7 +182,11 @@ impl Forwarder {
     ) -> Result<Response, RegionError> {
         let key = execution.request.partition_key().map(|(_, key)| key);
         let local = barrier(&execution.request.namespace, key, execution.remaining());
-        let acknowledged = execution.subrequests().pass_barrier(local).await?;
+        // The frontier of a release already covers these writes.
+        let acknowledged = match execution.request.frontier() {
+            Some(_) => SessionToken::default(),
+            None => execution.subrequests().pass_barrier(local).await?,
+        };
         // Only a region's own heartbeats can confirm its timestamp for all partitions. A listing
         // therefore waits only for this region's writes, to avoid depending on a third region being
         // up.

@@ -63,7 +63,12 @@ const ROLLBACK_MUTATIONS: [Mutation; 4] = [
 ];
 
 /// Mutations tested in both single-node and multi-node regions, which use different code paths.
-const ANY_TOPOLOGY_MUTATIONS: [Mutation; 1] = [Mutation::HandOverWithoutDrain];
+const ANY_TOPOLOGY_MUTATIONS: [Mutation; 4] = [
+    Mutation::HandOverWithoutDrain,
+    Mutation::ReleaseWithoutDependencies,
+    Mutation::SkipAcquire,
+    Mutation::SkipRemoteLookup,
+];
 
 /// Mutations tested only on request (docs/internals/testing.md). Detection takes impractically
 /// long: a leader with a slow clock must be elected within milliseconds of the publication of a
@@ -97,6 +102,12 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
             ..registers_only(&mix.workload)
         };
         return mix;
+    }
+    if matches!(
+        bug,
+        Mutation::ReleaseWithoutDependencies | Mutation::SkipAcquire | Mutation::SkipRemoteLookup
+    ) {
+        return crate::handoffs::mix_with_nodes(seed, nodes);
     }
     if bug == Mutation::ForwardWithoutPin {
         return crate::secondaries::mix(seed, nodes);

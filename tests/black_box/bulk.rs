@@ -7,6 +7,8 @@ use futures_util::future::join_all;
 use crate::harness::{Cluster, Region, atoll, encoded};
 use crate::wan::all_links;
 
+const VERSIONING: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+
 async fn s3(region: &Region, method: &str, path: &str, body: &str) -> String {
     region
         .call(method, &format!("/v1/s3/{path}"), body)
@@ -95,8 +97,7 @@ async fn conditional_delete_waits_for_a_version_that_is_still_replicating() {
     let cluster = Cluster::start().await;
     let home = cluster.us();
     s3(home, "PUT", "photos", "").await;
-    let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-    s3(home, "PUT", "photos?versioning", enabled).await;
+    s3(home, "PUT", "photos?versioning", VERSIONING).await;
     cluster.eu().pause_all().await;
     let written = cluster.eu().call("PUT", "/v1/s3/photos/k", "x").await.expect(200);
     let id = written.header("x-amz-version-id");
@@ -163,4 +164,25 @@ async fn completion_finds_parts_on_every_page() {
     assert_eq!(elements(&rejected.text(), "Code"), ["EntityTooSmall"]);
     s3(cluster.eu(), "POST", &upload, &body(&parts[2499..])).await;
     assert_eq!(s3(us, "GET", "photos/k", "").await, "x");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_entry_keeps_its_own_result_in_a_retry() {
+    let cluster = Cluster::start_one_region().await;
+    let us = cluster.us();
+    s3(us, "PUT", "photos", "").await;
+    s3(us, "PUT", "photos?versioning", VERSIONING).await;
+    s3(us, "PUT", "photos/k", "x").await;
+    let body = "<Delete><Object><Key>k</Key><ETag>\"stale\"</ETag></Object>\
+                <Object><Key>k</Key><Size>1</Size></Object></Delete>";
+    let mut results = Vec::new();
+    for attempt in ["attempt=1", "attempt=2"] {
+        let headers = [("amz-sdk-invocation-id", "1"), ("amz-sdk-request", attempt)];
+        let response = us
+            .try_call("POST", "/v1/s3/photos?delete", &headers, body.into())
+            .await;
+        results.push(response.unwrap().expect(200).text());
+    }
+    assert_eq!(elements(&results[0], "Deleted").len(), 1, "{results:?}");
+    assert_eq!(elements(&results[0], "Deleted"), elements(&results[1], "Deleted"));
 }

@@ -19,6 +19,7 @@ use crate::api::s3::conditions::DeleteConditions;
 use crate::api::s3::errors::{error, malformed_xml};
 use crate::api::s3::objects::{Deleted, delete_one};
 use crate::api::s3::permissions::AccessAttempt;
+use crate::api::s3::retries::earlier_success;
 use crate::model::ids::SubKey;
 use crate::model::limits;
 use crate::model::request::Precondition;
@@ -61,7 +62,7 @@ impl BulkDelete<'_> {
         let slot = tokio::select! {
             biased;
             () = sleep_until(self.deadline) => {
-                let detail = "the request timed out before this key was processed, so the key was not deleted: try again";
+                let detail = "this attempt timed out before it started to delete the key: try again";
                 return Err(error(S3ErrorCode::SlowDown, detail));
             }
             guard = Arc::clone(&self.reserved_slot).lock_owned() => Slot::Reserved { _guard: guard },
@@ -106,7 +107,8 @@ pub(super) async fn delete(
     let mut outcomes = Vec::with_capacity(objects.len());
     for (position, object) in objects.into_iter().enumerate() {
         match request.admit(&object).await {
-            Ok(admitted) => {
+            Ok(mut admitted) => {
+                admitted.bucket.position = position;
                 let call = Arc::clone(call);
                 tasks.spawn(async move {
                     // Boxed, because a finished task keeps its memory until it is joined.
@@ -145,7 +147,18 @@ async fn execute(call: &Call, object: &ObjectIdentifier, admitted: Admitted) -> 
         size: object.size,
         modified: object.last_modified_time.clone(),
     };
-    let outcome = delete_one(call, bucket, &object.key, id, expected).await;
+    let position = bucket.position;
+    let mut outcome = delete_one(call, bucket, &object.key, id, expected).await;
+    // In a retry, the delete marker of the first attempt fails a condition on size or time.
+    if outcome
+        .as_ref()
+        .is_err_and(|err| err.code() == &S3ErrorCode::PreconditionFailed)
+        && let Some(earlier) = Box::pin(earlier_success(call, &object.key, position))
+            .await
+            .transpose()
+    {
+        outcome = earlier.map(Deleted::from);
+    }
     drop(slot);
     call.log_batch_delete(&object.key, object.version_id.as_deref(), outcome.as_ref().err());
     outcome

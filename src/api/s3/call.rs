@@ -115,6 +115,8 @@ pub(super) struct OpenBucket {
     /// Whether requests run in the bucket's home region, regardless of the bucket's consistency
     /// level.
     pub(super) at_home: bool,
+    /// Position of the key in a `DeleteObjects` request, which can list one key several times.
+    pub(super) position: usize,
 }
 
 impl OpenBucket {
@@ -333,6 +335,7 @@ impl Call {
                 region: None,
                 session: SessionToken::default(),
                 at_home: false,
+                position: 0,
             }),
             None if api.scope.placement.is_some() && !api.groups.holds(SYSTEM_PARTITION) => {
                 let reason =

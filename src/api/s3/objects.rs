@@ -261,6 +261,16 @@ pub(super) struct Deleted {
     pub(super) is_marker: bool,
 }
 
+impl From<Written> for Deleted {
+    fn from(written: Written) -> Self {
+        let is_marker = written.versioning != Versioning::Off;
+        Self {
+            id: written.id.or_else(|| is_marker.then(|| NULL_VERSION.to_owned())),
+            is_marker,
+        }
+    }
+}
+
 /// Returns a session token that makes a request wait until version `id` has replicated from the
 /// region that wrote it. Returns `None` if the version cannot have come from another region.
 fn replication_barrier(call: &Call, id: &SubKey) -> Option<SessionToken> {
@@ -306,11 +316,7 @@ pub(super) async fn delete_one(
     let Some(removed) = id else {
         let marker = ObjectVersion::delete_marker();
         let written = write_version(call, &bucket, &key, marker, condition, None).await?;
-        let is_marker = written.versioning != Versioning::Off;
-        return Ok(Deleted {
-            id: written.id.or_else(|| is_marker.then(|| NULL_VERSION.to_owned())),
-            is_marker,
-        });
+        return Ok(written.into());
     };
     let removal = lock::removal(call, (&bucket, &key), &removed, condition);
     let mut applied = call.write(&bucket, &key, removal).await?;

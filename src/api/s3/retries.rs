@@ -77,8 +77,9 @@ impl Invocation {
         u64::from_le_bytes(std::array::from_fn(|index| self.id.0[index]))
     }
 
-    /// `step` distinguishes several writes of the call to one key.
-    fn idempotency(&self, bucket: &Namespace, key: &Key, step: &str) -> Idempotency {
+    /// `position` and `step` distinguish several writes of the call to one key.
+    fn idempotency(&self, bucket: &Namespace, key: &Key, position: usize, step: &str) -> Idempotency {
+        let step = format!("{position}/{step}");
         let fingerprint = Fingerprint::from_parts(&[&self.id.0, key.as_str().as_bytes(), step.as_bytes()]);
         Idempotency {
             scope: IdempotencyScope {
@@ -137,7 +138,7 @@ impl Call {
             _ => String::new(),
         };
         invocation.has_submitted.store(true, Ordering::Relaxed);
-        Some(invocation.idempotency(&bucket.name, key, &step))
+        Some(invocation.idempotency(&bucket.name, key, bucket.position, &step))
     }
 
     /// Runs [`Retry::prepare`] if this call is a retry.
@@ -192,7 +193,8 @@ pub(super) async fn recover<T: Replay>(
         Err(error) if depends_on_data(&error) => error,
         result => return result,
     };
-    let written = Box::pin(earlier_success(call)).await?.ok_or(error)?;
+    let key = call.bucket_and_key().1;
+    let written = Box::pin(earlier_success(call, &key, 0)).await?.ok_or(error)?;
     Ok(S3Response::new(T::replay(call, written)))
 }
 
@@ -206,13 +208,14 @@ fn depends_on_data(error: &S3Error) -> bool {
         || error.code().as_str() == "QuotaExceeded"
 }
 
-async fn earlier_success(call: &Call) -> S3Result<Option<Written>> {
+/// Returns the version that an earlier attempt wrote to `key`. See [`OpenBucket::position`].
+pub(super) async fn earlier_success(call: &Call, key: &str, position: usize) -> S3Result<Option<Written>> {
     let Some(invocation) = call.recorded_invocation() else {
         return Ok(None);
     };
     let bucket = call.bucket_name()?;
     let settings = call.api.namespaces.get(bucket).bucket;
-    let Some((settings, key)) = settings.zip(Key::new(&call.bucket_and_key().1).ok()) else {
+    let Some((settings, key)) = settings.zip(Key::new(key).ok()) else {
         return Ok(None);
     };
     let retry = call.retry(bucket);
@@ -225,7 +228,7 @@ async fn earlier_success(call: &Call) -> S3Result<Option<Written>> {
         _ => Vec::new(),
     };
     match retry
-        .stored_outcome(&key, invocation.idempotency(bucket, &key, ""))
+        .stored_outcome(&key, invocation.idempotency(bucket, &key, position, ""))
         .await
     {
         Ok(Some(Ok(applied))) => {

@@ -11,6 +11,7 @@ use crate::coordinator::execution::{Execution, POLL_INTERVAL};
 use crate::coordinator::regions::RegionRoute;
 use crate::coordinator::replicas::Replicas;
 use crate::model::access::Principal;
+use crate::model::bucket::BucketChange;
 use crate::model::decider::Decider;
 use crate::model::errors::RegionError;
 use crate::model::feature_level::FeatureLevel;
@@ -220,7 +221,16 @@ impl HomeClaims {
         if change.is_forced || change.binding.is_some() || request.origin.region.is_some() {
             return None;
         }
-        let home = self.namespaces.get(&request.namespace).home_region?;
+        let current = self.namespaces.get(&request.namespace);
+        let home = current.home_region?;
+        // Tools such as rclone create their bucket before every upload. Reporting locally that the
+        // bucket exists lets them upload during a partition.
+        if matches!(change.bucket.as_deref(), Some(BucketChange::Create(_)))
+            && current.bucket.is_some()
+            && self.peers.region(&home).is_some_and(|peer| self.peers.is_down(peer))
+        {
+            return None;
+        }
         (home != self.identity.region).then(|| Decider::Home(home).into())
     }
 }

@@ -227,7 +227,10 @@ impl HomeClaims {
         // bucket exists lets them upload during a partition.
         if matches!(change.bucket.as_deref(), Some(BucketChange::Create(_)))
             && current.bucket.is_some()
-            && self.peers.region(&home).is_some_and(|peer| self.peers.is_down(peer))
+            && self
+                .peers
+                .region(&home)
+                .is_some_and(|peer| self.peers.is_down(peer))
         {
             return None;
         }

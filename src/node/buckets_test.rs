@@ -125,7 +125,11 @@ async fn delete_bucket_fails_if_another_region_has_objects() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn existing_bucket_can_be_created_again_without_its_home_region() {
-    let mut cluster = TestCluster::builder().region("eu", 1).region("us", 1).start().await;
+    let mut cluster = TestCluster::builder()
+        .region("eu", 1)
+        .region("us", 1)
+        .start()
+        .await;
     cluster.node("us-1").s3("PUT /photos", &[], "").await.expect(200);
     cluster.node("eu-1").s3("GET /photos", &[], "").await.expect(200);
     cluster.stop_node("us-1").await;

@@ -29,6 +29,7 @@ STATE = "network.tfstate"
 LINKS = dict(zip(itertools.combinations(REGIONS, 2), (80, 190, 120)))
 LOSS_PERCENT = 5
 COMMITS = 12
+ROUNDS = 10
 
 
 def require(program):
@@ -97,6 +98,21 @@ class Workspace:
         self.run("apply", "-auto-approve", f"-lock-timeout={lock_seconds}s", f"-target=terraform_data.{name}")
         self.applied.add(name)
 
+    def contend(self, lock_seconds=JOB_SECONDS):
+        """Applies while other workspaces compete for the lock.
+
+        OpenTofu reads the lock file after a 412, and stops waiting if the holder has deleted the
+        file in between. Even a linearizable store allows that.
+        """
+        for _ in REGIONS[1:]:
+            try:
+                return self.apply(lock_seconds)
+            except Failed as error:
+                if not re.search("NoSuchKey.*acquires a state lock", str(error), re.S):
+                    raise
+                note(f"the lock was released while {self.node.region} was reading it")
+        return self.apply(lock_seconds)
+
 
 def start_opentofu(sandbox):
     require("tofu")
@@ -107,7 +123,7 @@ def start_opentofu(sandbox):
 def apply_concurrently(workspaces, rounds):
     with ThreadPoolExecutor(len(workspaces)) as pool:
         for _ in range(rounds):
-            list(pool.map(Workspace.apply, workspaces))
+            list(pool.map(Workspace.contend, workspaces))
 
 
 def read_json(node, key):
@@ -126,7 +142,7 @@ def check_state(cluster, workspaces):
 @case
 def opentofu_loss(sandbox):
     cluster, workspaces = start_opentofu(sandbox)
-    apply_concurrently(workspaces, rounds=10)
+    apply_concurrently(workspaces, ROUNDS)
     with isolated(cluster, cluster.nodes[-1]):
         apply_concurrently(workspaces[:-1], rounds=1)
         with must_fail("an apply without the home region", Failed):
@@ -156,8 +172,8 @@ def opentofu_cuts(sandbox):
     failures = 0
     unlocks = 0
     with ThreadPoolExecutor(len(workspaces)) as pool:
-        for _ in range(10):
-            applies = [pool.submit(workspace.apply, lock_seconds=60) for workspace in workspaces]
+        for _ in range(ROUNDS):
+            applies = [pool.submit(workspace.contend, lock_seconds=60) for workspace in workspaces]
             while wait(applies, random.uniform(0, 2)).not_done:
                 with cut(cluster, random.sample(list(LINKS), random.choice([1, 1, 2]))):
                     wait(applies, random.uniform(1, 8))
@@ -172,7 +188,7 @@ def opentofu_cuts(sandbox):
                     unlocks += 1
     result = check_state(cluster, workspaces)
     for workspace in workspaces:
-        check(2 * len(workspace.applied) >= workspace.attempts, f"most applies in {workspace.node.region} failed")
+        check(2 * len(workspace.applied) >= ROUNDS, f"most applies in {workspace.node.region} failed")
     return f"{result}; {failures} failed, and {unlocks} left the lock behind"
 
 

@@ -157,7 +157,9 @@ impl Call {
         key: &Key,
         written: &Written,
     ) -> S3Result<()> {
-        if self.api.namespaces.get(bucket).default_consistency != Consistency::GlobalQuorum.name() {
+        let default = || Consistency::parse(&self.api.namespaces.get(bucket).default_consistency);
+        let level = self.level().or_else(default);
+        if level != Some(Consistency::GlobalQuorum) {
             return Ok(());
         }
         let id: Option<SubKey> = written.id.as_deref().and_then(parse_version_id);
@@ -173,7 +175,7 @@ impl Call {
         let found = found.map_err(|error| error.after_commit("the object was written"))?;
         if let QueryResult::Object(Some(found)) = found {
             let timeout = self.api.settings.write_timeout;
-            Box::pin(objects.confirm_replication(bucket, key, &found.version, timeout)).await?;
+            Box::pin(objects.confirm_replication(bucket, key, &found.version, level, timeout)).await?;
         }
         Ok(())
     }

@@ -191,7 +191,8 @@ impl HealthChecker {
             reasons.push("reads are stalled: this node cannot catch up with its leaders".to_owned());
         }
         let stalled = self.monitor.nodes_reporting(DISK_STALLED_REASON, now);
-        if !self.groups.partitions_needing(&stalled).is_empty() {
+        let blocked = self.groups.partitions_needing(&stalled).unwrap_or_default();
+        if !stalled.is_empty() && !blocked.is_empty() {
             let nodes = join_node_names(&stalled);
             reasons.push(format!("writes are waiting for the disks of {nodes}"));
         }

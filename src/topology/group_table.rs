@@ -332,16 +332,9 @@ impl GroupTable {
 
     /// Records the other nodes whose data disks are full.
     pub(crate) fn set_full_nodes(&self, nodes: &BTreeSet<NodeId>) {
-        let partitions = self.partitions_needing(nodes);
-        *self.needing_full_nodes.lock() = partitions;
-    }
-
-    /// Returns the partitions that have a reachable quorum only with the help of `nodes`.
-    pub(crate) fn partitions_needing(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<PartitionId> {
         let oracle = self.oracle.get().filter(|_| !nodes.is_empty());
-        oracle
-            .map(|oracle| oracle.partitions_needing(nodes))
-            .unwrap_or_default()
+        let partitions = oracle.map(|oracle| oracle.partitions_needing(nodes));
+        *self.needing_full_nodes.lock() = partitions.unwrap_or_default();
     }
 
     /// Returns whether every reachable quorum of a partition includes a node with a full data disk.

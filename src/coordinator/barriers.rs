@@ -183,7 +183,7 @@ impl Barriers {
     }
 
     /// Waits for the changes that `holder` has reported. Returns `false` if its link fails first.
-    async fn catch_up_with(&self, holder: RegionId, scope: PartitionScope) -> bool {
+    pub(crate) async fn catch_up_with(&self, holder: RegionId, scope: PartitionScope) -> bool {
         let Some(peer) = self.peers.region(&holder) else {
             return false;
         };

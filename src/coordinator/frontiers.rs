@@ -60,7 +60,7 @@ pub(crate) struct Frontiers {
 
 impl Frontiers {
     /// Returns the changes that this region acknowledged or returned to a reader before the call,
-    /// except for those that all regions have applied. The caller must apply a timeout.
+    /// except for the changes that all regions have applied. The caller must apply a timeout.
     ///
     /// # Errors
     /// Fails if a partition has no reachable quorum.

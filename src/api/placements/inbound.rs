@@ -11,6 +11,7 @@ use http_body_util::BodyExt as _;
 use crate::admission::pools::Queue;
 use crate::api::placements::Routed;
 use crate::api::placements::channel::{self, Outgoing, Permits, Side};
+use crate::api::placements::lock_holders::{PREVIOUS_MEMBER_HEADER, can_take_over};
 use crate::api::placements::outbound::request_context;
 use crate::api::placements::switching::{CATCH_UP_HEADER, catch_up};
 use crate::api::relay::{encode_headers, inbound};
@@ -31,6 +32,18 @@ pub(in crate::api) async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8]
         Ok(accepted) => accepted,
         Err(outcome) => return drop(stream.sender.send(encode_response(&outcome)).await),
     };
+    let headers = &proxied.request.headers;
+    let previous = headers.iter().find(|(name, _)| name == PREVIOUS_MEMBER_HEADER);
+    if let Some((_, previous)) = previous
+        && !Box::pin(can_take_over(&engine, previous)).await
+    {
+        return drop(
+            stream
+                .sender
+                .send(encode_response(&RelayOutcome::NotServing))
+                .await,
+        );
+    }
     let accepted = encode_response(&RelayOutcome::Response(Bytes::new()));
     if stream.sender.send(accepted).await.is_err() {
         return;

@@ -5,6 +5,7 @@
 
 mod channel;
 mod inbound;
+mod lock_holders;
 pub(super) mod native;
 mod outbound;
 mod redirect;
@@ -66,6 +67,8 @@ pub(super) struct Remote {
     pub(super) placement: PlacementName,
     regions: Vec<RegionId>,
     pub(super) transit: Transit,
+    /// The bucket of an S3 request.
+    pub(super) bucket: Option<Namespace>,
 }
 
 /// Gives one engine's APIs access to the other engines.
@@ -74,6 +77,7 @@ pub(crate) struct EngineRouter {
     counters: Arc<NodeCounters>,
     latencies: selection::Latencies,
     last_members: switching::LastMembers,
+    lock_holders: lock_holders::LockHolders,
     rejections: Arc<selection::Rejections>,
     /// The global engine's service. Weak, because that service owns the attached engines.
     global: OnceLock<BackReference<Apis>>,
@@ -86,6 +90,7 @@ impl EngineRouter {
             counters,
             latencies: selection::Latencies::default(),
             last_members: switching::LastMembers::default(),
+            lock_holders: lock_holders::LockHolders::default(),
             rejections: Arc::default(),
             global: OnceLock::new(),
         }
@@ -205,6 +210,7 @@ impl EngineRouter {
             ));
         }
         Ok(Some(Remote {
+            bucket: None,
             engine,
             placement: strictest.id.name,
             regions,

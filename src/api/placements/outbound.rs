@@ -16,6 +16,7 @@ use crate::api::NativeApi;
 use crate::api::access::Caller;
 use crate::api::body::RequestBody;
 use crate::api::placements::channel::{self, Incoming, Outgoing, Permits, Side};
+use crate::api::placements::lock_holders::{Access, PREVIOUS_MEMBER_HEADER};
 use crate::api::placements::selection::PinKey;
 use crate::api::placements::switching::CATCH_UP_HEADER;
 use crate::api::placements::{EngineRouter, Remote, Routed};
@@ -26,7 +27,7 @@ use crate::api::server::{CountedResponse, Encrypted, OpenEndedResponse};
 use crate::auth::relay::{RelayCipher, StreamCipher};
 use crate::model::errors::RegionError;
 use crate::model::feature_level::FeatureLevel;
-use crate::model::ids::RegionId;
+use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::ports::link::{Connection, Stream};
 use crate::topology::peer_node::PeerNode;
@@ -74,11 +75,23 @@ pub(in crate::api) async fn proxy(
     result
 }
 
+fn access(parts: &Parts) -> Access {
+    let conditions = ["if-match", "if-none-match", "if-unmodified-since"];
+    if parts.method.is_safe() {
+        Access::Read
+    } else if conditions.iter().any(|name| parts.headers.contains_key(*name)) {
+        Access::ConditionalWrite
+    } else {
+        Access::Write
+    }
+}
+
 /// An admitted request that is being proxied.
 struct Exchange<'a> {
     api: &'a NativeApi,
     proxied: ProxiedRequest,
-    is_write: bool,
+    access: Access,
+    bucket: Option<Namespace>,
     permits: Arc<Permits>,
 }
 
@@ -131,7 +144,8 @@ impl<'a> Exchange<'a> {
                 length,
                 stream_key: None,
             },
-            is_write: !parts.method.is_safe(),
+            access: access(parts),
+            bucket: remote.bucket.clone(),
             permits: Arc::new(Permits {
                 admission,
                 _queues: queues,
@@ -171,7 +185,7 @@ impl<'a> Exchange<'a> {
                 Ok(response) => return Ok(response),
                 Err(Failure::Final(problem)) => return Err(problem),
                 Err(Failure::NotExecuted(cause)) => cause,
-                Err(Failure::Interrupted) if self.is_write => {
+                Err(Failure::Interrupted) if self.access != Access::Read => {
                     return Err(unknown_outcome("the request", connection.peer().region));
                 }
                 Err(Failure::Interrupted) if self.proxied.is_streamed => break,
@@ -200,8 +214,16 @@ impl<'a> Exchange<'a> {
     ) -> Result<Response<Body>, Failure> {
         let member = connection.peer().region;
         let headers = &mut self.proxied.request.headers;
-        headers.retain(|(name, _)| name != CATCH_UP_HEADER);
-        if self.api.engines.last_members.get(self.proxied.engine) != Some(member) {
+        headers.retain(|(name, _)| name != CATCH_UP_HEADER && name != PREVIOUS_MEMBER_HEADER);
+        let api = self.api;
+        let holders = &api.engines.lock_holders;
+        if let Some(previous) = self
+            .bucket
+            .as_ref()
+            .and_then(|bucket| holders.header(bucket, member))
+        {
+            headers.push((PREVIOUS_MEMBER_HEADER.to_owned(), previous.into()));
+        } else if self.api.engines.last_members.get(self.proxied.engine) != Some(member) {
             headers.push((CATCH_UP_HEADER.to_owned(), "true".into()));
         }
         let stream = timeout(ACCEPT_TIMEOUT, self.send_head(connection)).await;
@@ -218,6 +240,11 @@ impl<'a> Exchange<'a> {
         };
         if head.is_some() {
             self.api.engines.last_members.set(self.proxied.engine, member);
+        }
+        if let (Some(bucket), Some(head)) = (&self.bucket, &head)
+            && matches!(head.status, 200..=299 | 412)
+        {
+            holders.record(bucket, member, self.access);
         }
         head.and_then(|head| self.response(head, incoming))
             .ok_or(Failure::Interrupted)
@@ -246,7 +273,7 @@ impl<'a> Exchange<'a> {
                 RelayOutcome::Response(_) => return Ok(stream),
                 RelayOutcome::NotServing => {
                     return Err(Failure::NotExecuted(
-                        "its nodes are unhealthy, starting, stopping or resyncing",
+                        "its nodes are unhealthy, starting, stopping, resyncing or missing recent writes",
                     ));
                 }
                 RelayOutcome::Overloaded => {

@@ -37,11 +37,11 @@ impl LastMembers {
 }
 
 /// Waits until a placement engine has the writes of the other members. Skips unreachable members,
-/// so that the placement stays available during a partition.
-pub(super) async fn catch_up(engine: &ApiService) {
+/// so that the placement stays available during a partition, and returns them.
+pub(super) async fn catch_up(engine: &ApiService) -> Vec<RegionId> {
     let executor = engine.0.native.data.executor.as_ref();
     let Some(placement) = executor.scope.name() else {
-        return;
+        return Vec::new();
     };
     // A barrier without a key covers all partitions, so any namespace of the placement will do.
     let bound = executor.scope.global_namespaces.bindings.bound_to(placement);
@@ -54,6 +54,7 @@ pub(super) async fn catch_up(engine: &ApiService) {
             admission: &admission,
             namespace,
         };
-        retry.catch_up(None).await;
+        return retry.catch_up(None).await;
     }
+    executor.forwarder.regions.all()
 }

@@ -44,7 +44,7 @@ pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>
     // Prevents the request from being logged as a failed authentication.
     *call.trail.lock() = Trail::default();
     let engines = locate(call, bucket, key.is_empty()).await?;
-    let remote = match call.api.engines.route(engines, routed.is_some()).await? {
+    let mut remote = match call.api.engines.route(engines, routed.is_some()).await? {
         None => {
             // Signatures are verified again during execution, together with the body.
             call.signer.lock().holder.take_if(|_| is_signable);
@@ -61,6 +61,7 @@ pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>
     if remote.transit == Transit::Redirect {
         return Ok(Some(redirect(call, &remote, bucket)));
     }
+    remote.bucket = Namespace::new(caller.grant.tenant, bucket).ok();
     let head = gateway::original(&call.head);
     let mut body = RequestBody::new(call.body.detach(), call.api.settings.body_timeout);
     let result = placements::proxy(&call.api.engines, &remote, (&caller, None), &head, &mut body).await;

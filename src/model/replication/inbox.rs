@@ -130,7 +130,7 @@ impl Inbox {
         if self.buffered.contains_key(&position) {
             return Ok(OfferOutcome::Held);
         }
-        let size_bytes = commit.size_bytes() + offered.trailer.frontier.size_bytes();
+        let size_bytes = commit.size_bytes().max(offered.bytes.len());
         // The limits are inclusive. A commit that is ready to apply is always accepted, because a
         // full inbox could otherwise never drain.
         let follows_gap = commit.first_seq > self.contiguous_seq(vector, commit.origin) + 1;

@@ -17,7 +17,7 @@ pub(crate) mod tenants;
 mod waits;
 mod wan;
 
-pub(crate) use client::HttpResponse;
+pub(crate) use client::{HttpResponse, encoded};
 pub(crate) use cluster::Cluster;
 pub(crate) use command::{
     CommandOutput, Process, atoll, atoll_command, atoll_with_closed_stdout, atoll_with_input, command_output,

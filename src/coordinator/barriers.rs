@@ -24,7 +24,7 @@ use crate::model::frontier::Frontier;
 use crate::model::ids::RegionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
-use crate::model::request::{Action, Request, WriteRejection};
+use crate::model::request::{Action, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::{Consistency, SessionToken};
 use crate::topology::identity::NodeIdentity;

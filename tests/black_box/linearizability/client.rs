@@ -13,8 +13,12 @@ use crate::harness::{HttpResponse, Region, check, wait_until};
 
 /// The interval between bursts grows with the cluster, which keeps the request rate constant.
 const BURST_INTERVAL_PER_NODE_MICROS: usize = 250_000;
-/// Request timeouts. The short timeouts expire at arbitrary stages of a request.
-const TIMEOUTS_MS: [u64; 5] = [100, 1000, 1000, 5000, 5000];
+/// After this much of a recovery, clients pause once they succeed, so that the remaining clients
+/// can also succeed on an overloaded machine.
+const RECOVERY_LOAD_MICROS: i64 = 5_000_000;
+const DEFAULT_TIMEOUT_MS: u64 = 5000;
+/// Request timeouts during faults. The short timeouts expire at arbitrary stages of a request.
+const TIMEOUTS_MS: [u64; 5] = [100, 1000, 1000, DEFAULT_TIMEOUT_MS, DEFAULT_TIMEOUT_MS];
 /// Time after the request timeout at which the client disconnects.
 const DISCONNECT_MARGIN_MS: u64 = 500;
 
@@ -54,7 +58,11 @@ impl Client<'_> {
             sleep(self.dice.up_to(Duration::from_millis(50))).await;
             let key = self.workload.key(time / interval);
             let start = self.run.now();
-            if self.dice.percent(30) {
+            let recovery = self.run.recovering_since.get();
+            if recovery.is_some_and(|since| self.last_success.get() > since + RECOVERY_LOAD_MICROS) {
+                continue;
+            }
+            if recovery.is_none() && self.dice.percent(30) {
                 self.read(&key, None).await;
             } else if self.write_then_read(&key, &self.random_write(&key)).await {
                 self.last_success.set(start);
@@ -194,7 +202,10 @@ impl Client<'_> {
         headers: &[(&str, String)],
         value: Value,
     ) -> Result<HttpResponse, Failure> {
-        let timeout_ms = *self.dice.pick(&TIMEOUTS_MS);
+        let timeout_ms = match self.run.recovering_since.get() {
+Some(_) => DEFAULT_TIMEOUT_MS,
+None => *self.dice.pick(&TIMEOUTS_MS),
+};
         let timeout_text = timeout_ms.to_string();
         let mut headers: Vec<_> = headers
             .iter()

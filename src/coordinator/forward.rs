@@ -258,8 +258,9 @@ impl Forwarder {
             Err(error) if is_required => Err(RegionError::TimedOut {
                 reason: format!(
                     "{} applied the write, but the write has not reached this region yet \
-                     ({error}): read the data to check whether it has arrived",
-                    response.region
+                     ({}): read the data to check whether it has arrived",
+                    response.region,
+                    error.describe_as_step()
                 ),
                 committed: Committed::Locally {
                     version: written.version(),

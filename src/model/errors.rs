@@ -141,13 +141,19 @@ impl RegionError {
         if matches!(self, Self::Internal(_) | Self::Unreadable(_)) {
             return self;
         }
-        let cause = self
-            .to_string()
-            .replace("nothing was changed", "that step had no effect");
+        let cause = self.describe_as_step();
         Self::Unavailable {
             reason: format!("{effect}, but a later step failed ({cause}): repeat the request"),
             outcome_unknown: true,
         }
+    }
+
+    /// Returns the message without its claim that nothing was changed, for a step that follows a
+    /// commit.
+    pub fn describe_as_step(&self) -> String {
+        self.to_string()
+            .replace("nothing was changed", "that step had no effect")
+            .replace("Nothing was changed", "That step had no effect")
     }
 
     /// Builds the error for an upload that is within quota but must wait for disk space. The space

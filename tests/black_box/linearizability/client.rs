@@ -203,9 +203,9 @@ impl Client<'_> {
         value: Value,
     ) -> Result<HttpResponse, Failure> {
         let timeout_ms = match self.run.recovering_since.get() {
-Some(_) => DEFAULT_TIMEOUT_MS,
-None => *self.dice.pick(&TIMEOUTS_MS),
-};
+            Some(_) => DEFAULT_TIMEOUT_MS,
+            None => *self.dice.pick(&TIMEOUTS_MS),
+        };
         let timeout_text = timeout_ms.to_string();
         let mut headers: Vec<_> = headers
             .iter()
@@ -245,6 +245,8 @@ None => *self.dice.pick(&TIMEOUTS_MS),
             503 | 504 if !self.workload.is_bucket() && response.json()["committed_locally"] == false => {
                 Err(Failure::NoEffect)
             }
+            // S3 errors report the outcome only in their message.
+            503 | 504 if response.text().contains("nothing was changed") => Err(Failure::NoEffect),
             503 | 504 => Err(Failure::UnknownEffect),
             _ => {
                 self.run.fail(format!("unexpected response: {event}"));

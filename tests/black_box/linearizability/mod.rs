@@ -91,7 +91,7 @@ impl Run {
             started: Instant::now(),
             last_write_id: Cell::new(0),
             is_stopped: Cell::new(false),
-recovering_since: Cell::new(None),
+            recovering_since: Cell::new(None),
             events: RefCell::default(),
             failures: RefCell::default(),
         }
@@ -158,7 +158,7 @@ recovering_since: Cell::new(None),
             let injections = faults
                 .iter()
                 .map(|fault| Nemesis::new(self, *fault, &round).inject());
-self.recovering_since.set(None);
+            self.recovering_since.set(None);
             let effects = join_all(injections).await;
             self.wait_for_progress(clients).await;
             if effects[0] > 0 {
@@ -171,7 +171,7 @@ self.recovering_since.set(None);
     /// Waits until every client has completed a new write and a new read.
     async fn wait_for_progress(&self, clients: &[Client<'_>]) {
         let start = self.now();
-self.recovering_since.set(Some(start));
+        self.recovering_since.set(Some(start));
         for client in clients {
             let name = format!("{} on {}", client.workload.name, client.node.node());
             wait_until("every client makes progress", async || {

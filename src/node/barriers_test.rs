@@ -68,7 +68,7 @@ async fn check_barriers(cluster: &TestCluster) {
 
     write_states(writer, "overwrite").await;
     send(eu, "PUT /photos/lock", &[("x-amz-copy-source", "photos/0")], "").await;
-    until(async || cluster[0].s3("GET /photos/lock", &[], "").await.body == "overwrite").await;
+    until(async || cluster.node("us-1").s3("GET /photos/lock", &[], "").await.body == "overwrite").await;
     assert_eq!(ap.s3("PUT /photos/lock", CREATE, "").await.status, 412);
     assert_states(reader, "overwrite").await;
 
@@ -98,18 +98,23 @@ async fn lock_guards_objects_on_other_nodes() {
 #[ignore = "waits for two loss checks"]
 async fn lost_dependency_does_not_block_partition() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let replica = cluster[0].replica_id();
+    let us = cluster.node("us-1");
+    let replica = us.replica_id();
+    let existing = us.partition_view(PartitionId(0)).vector.iter().next().unwrap();
     let lost = Dot {
         replica,
         seq: 1_000_000,
     };
     let mut frontier = Frontier::default();
     frontier.insert(PartitionId(0), lost);
-    let frontiers = &cluster[1].coordinator().executor.forwarder.barriers.frontiers;
-    for (first, expected) in [
-        (Dot { replica, seq: 1 }, FrontierStatus::Applied),
-        (lost, FrontierStatus::Lost),
-    ] {
+    let frontiers = &cluster
+        .node("eu-1")
+        .coordinator()
+        .executor
+        .forwarder
+        .barriers
+        .frontiers;
+    for (first, expected) in [(existing, FrontierStatus::Applied), (lost, FrontierStatus::Lost)] {
         let commit = Blocked {
             first,
             frontier: &frontier,

@@ -37,9 +37,10 @@ async fn create_bucket(cluster: &Cluster) {
     cluster.converged().await;
 }
 
-/// Updates the guarded objects in eu-west, and reads them in ap-south. Returns the time that
-/// ap-south needed to take the free lock.
+/// Updates the guarded objects in eu-west, and reads them in ap-south. Returns the time until
+/// ap-south had the lock.
 async fn hand_over(cluster: &Cluster) -> Duration {
+    let started_at = Instant::now();
     s3(cluster.eu(), "PUT", "/lock", CREATE, "eu").await.expect(200);
     write_states(cluster.eu(), "new").await;
     s3(cluster.eu(), "DELETE", "/lock", &[], "").await.expect(204);
@@ -48,7 +49,6 @@ async fn hand_over(cluster: &Cluster) -> Duration {
         check(response.status == 404, response.text())
     })
     .await;
-    let started_at = Instant::now();
     s3(cluster.ap(), "PUT", "/lock", CREATE, "ap").await.expect(200);
     let elapsed = started_at.elapsed();
     for number in 1..=STATES {
@@ -77,5 +77,6 @@ async fn failed_third_link_does_not_stall_conditional_write() {
     wan.cut(cluster.eu(), cluster.ap()).await;
     wan.cut(cluster.ap(), cluster.eu()).await;
     let elapsed = hand_over(&cluster).await;
-    assert!(elapsed < Duration::from_millis(3500), "{elapsed:?}");
+    // The failed connection closes after 5 seconds.
+    assert!(elapsed < Duration::from_millis(4500), "{elapsed:?}");
 }

@@ -168,7 +168,7 @@ async fn completion_finds_parts_on_every_page() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_entry_keeps_its_own_result_in_a_retry() {
-    let cluster = Cluster::start_one_region().await;
+    let cluster = Cluster::builder().regions(1).start().await;
     let us = cluster.us();
     s3(us, "PUT", "photos", "").await;
     s3(us, "PUT", "photos?versioning", VERSIONING).await;

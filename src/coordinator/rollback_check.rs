@@ -70,17 +70,19 @@ pub(crate) struct RollbackCheck {
 
 struct CheckWorker {
     check: Arc<RollbackCheck>,
-    /// The last time at which no partition needed a verification.
-    verified_at: Instant,
+    /// The result of the previous run, and the time at which that result first occurred.
+    obstacle: Option<String>,
+    since: Instant,
 }
 
 impl Worker for CheckWorker {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         let obstacle = Box::pin(self.check.verify()).await;
-        if obstacle.is_none() {
-            self.verified_at = Instant::now();
+        if obstacle != self.obstacle {
+            self.obstacle.clone_from(&obstacle);
+            self.since = Instant::now();
         }
-        let is_overdue = self.verified_at.elapsed() >= REPORT_DELAY;
+        let is_overdue = self.since.elapsed() >= REPORT_DELAY;
         self.check.report(obstacle.filter(|_| is_overdue));
         Box::pin(self.check.confirm_intact()).await;
         Ok(Next::Scheduled)
@@ -92,7 +94,8 @@ impl RollbackCheck {
         let schedule = Schedule::every(POLL_INTERVAL).first_after(Duration::ZERO);
         supervisor.spawn_worker(Spec::new("rollback-check"), schedule, move || CheckWorker {
             check: Arc::clone(&self),
-            verified_at: Instant::now(),
+            obstacle: None,
+            since: Instant::now(),
         });
     }
 

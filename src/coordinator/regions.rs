@@ -244,6 +244,17 @@ impl Regions {
         timeout: Duration,
         subrequests: Subrequests<'_>,
     ) -> Result<(), RegionError> {
+        Box::pin(self.catch_up_in(self.identity.region, namespace, timeout, subrequests)).await
+    }
+
+    /// Like [`Self::catch_up_with_all_regions`], but waits until `target` has applied the writes.
+    pub(super) async fn catch_up_in(
+        &self,
+        target: RegionId,
+        namespace: &Namespace,
+        timeout: Duration,
+        subrequests: Subrequests<'_>,
+    ) -> Result<(), RegionError> {
         let request = barrier(namespace, None, timeout);
         let catching_up = async {
             let request = &request;
@@ -256,12 +267,18 @@ impl Regions {
                 let response = self.execute_in(&route, request, timeout).await?;
                 Ok::<_, RegionError>((peer.region(), response.result?.session.timestamp(peer.region())))
             });
-            let local = Request {
+            let mut wait = Request {
                 session: try_join_all(querying).await?.into_iter().collect(),
                 ..request.clone()
             };
             drop(permit);
-            subrequests.pass_barrier(local).await.map(drop)
+            if target == self.identity.region {
+                return subrequests.pass_barrier(wait).await.map(drop);
+            }
+            let acknowledged = subrequests.pass_barrier(request.clone()).await?;
+            wait.session.merge(&acknowledged);
+            let route = RegionRoute::new(target, "which needs the writes of all regions");
+            self.execute_in(&route, &wait, timeout).await?.result.map(drop)
         };
         let timed_out = |_| {
             RegionError::unavailable(

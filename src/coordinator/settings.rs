@@ -12,9 +12,9 @@ use crate::coordinator::bindings::Bindings;
 use crate::coordinator::buckets::Buckets;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::elections::Elections;
-use crate::coordinator::execution::{Execution, Subrequests, barrier};
+use crate::coordinator::execution::{Execution, Subrequests};
 use crate::coordinator::handovers::Handovers;
-use crate::coordinator::regions::{RegionRoute, Regions};
+use crate::coordinator::regions::Regions;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::settings_store::{SettingsStore, setting_write, store_settings};
 use crate::model::bucket::BucketRejection;
@@ -175,22 +175,11 @@ impl Settings {
         let Some(home) = self.namespaces.read(namespace, |config| config.home_region) else {
             return Ok(());
         };
-        let until = fraction_of(deadline, 0.9);
-        let remaining = || until.saturating_duration_since(Instant::now());
-        let collecting = async {
-            self.regions
-                .catch_up_with_all_regions(namespace, remaining(), subrequests)
-                .await?;
-            if home == self.identity.region {
-                return Ok(());
-            }
-            let mut request = barrier(namespace, None, remaining());
-            request.session = subrequests.pass_barrier(request.clone()).await?;
-            let route = RegionRoute::new(home, "the home region of the namespace");
-            let response = self.regions.execute_in(&route, &request, remaining()).await?;
-            response.result.map(drop)
-        };
-        let collected: Result<(), RegionError> = collecting.await;
+        let timeout = fraction_of(deadline, 0.9).saturating_duration_since(Instant::now());
+        let collected = self
+            .regions
+            .catch_up_in(home, namespace, timeout, subrequests)
+            .await;
         collected.map_err(|_| RegionError::Unavailable {
             reason: format!(
                 "the setting is in effect, but earlier writes have not all reached {home}, the home region: \

@@ -51,7 +51,7 @@ def check_guarantees(writer, reader, label):
         check(call(reader, "GET", path, headers=level or session)[0] == label, f"stale {key} read {label}")
     body = random.randbytes(2 * MIB)
     writer.s3.put_object(Bucket=BUCKET, Key=label, Body=body)
-    found = until("the object arrives", lambda: reader.s3.get_object(Bucket=BUCKET, Key=label))
+    found = reader.s3.get_object(Bucket=BUCKET, Key=label)
     check(found["Body"].read() == body, f"the object differs {label}")
 
 

@@ -134,6 +134,9 @@ async fn hung_object_disk_fails_uploads_and_the_probe() {
         .await
         .unwrap()
         .expect(200);
+    // The first upload creates the directory.
+    let first = node.try_s3("PUT", "/photos/a", &[], vec![1; 300_000]).await;
+    first.unwrap().expect(200);
     let chunks = node.data().join("chunks");
     for (delay, status) in [(HUNG, 503), (Duration::ZERO, 200)] {
         node.faults().set_sync_delay_under(&chunks, delay);

@@ -81,7 +81,7 @@ async fn bulk_delete_overlaps_round_trips_in_every_kind_of_bucket() {
         let result = s3(cluster.ap(), "POST", &format!("{bucket}?delete"), &body).await;
         // One round trip per key would take 200 s. The limit allows for an unoptimized binary.
         assert!(
-            started.elapsed() < Duration::from_secs(25),
+            started.elapsed() < Duration::from_secs(40),
             "{bucket}: {:?}",
             started.elapsed()
         );

@@ -5,8 +5,6 @@ use std::time::{Duration, Instant};
 use crate::harness::{Cluster, HttpResponse, Region, atoll};
 use crate::wan::all_links;
 
-/// Delays replication, so that a request in another region overtakes the preceding write.
-const SLOW_SHIPPING: &str = "[replication]\nbatch_delay_ms = 300\n";
 const STRONG: &[(&str, &str)] = &[("atoll-consistency", "strong")];
 const EVENTUAL: &[(&str, &str)] = &[("atoll-consistency", "eventual")];
 const VERSIONING: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
@@ -101,20 +99,24 @@ async fn delete_removes_a_new_object_from_a_region_whose_clock_is_ahead() {
     let cluster = Cluster::builder()
         .regions(2)
         .nodes(1)
-        .tables(SLOW_SHIPPING)
+        .with_faults()
         .prepare()
         .await;
     let (us, eu) = (cluster.us(), cluster.eu());
-    tokio::join!(us.start_with(&["--clock-offset-ms", "400"]), eu.start());
+    // Nodes would correct a larger offset.
+    tokio::join!(us.start_with(&["--clock-offset-ms", "200"]), eu.start());
     cluster.linked().await;
     call(us, "PUT /photos").await.expect(200);
+    cluster.delay(
+        cluster.nodes_of("us-east"),
+        cluster.nodes_of("eu-west"),
+        Duration::from_millis(100),
+    );
     let bulk = "<Delete><Object><Key>b</Key></Object></Delete>";
     for (key, target, body, status) in [
         ("a", "DELETE /photos/a", "", 204),
         ("b", "POST /photos?delete", bulk, 200),
     ] {
-        // Starts a batch delay.
-        call(us, "PUT /photos/other").await.expect(200);
         call(us, &format!("PUT /photos/{key}")).await.expect(200);
         s3(eu, target, &[], body).await.expect(status);
         cluster.converged().await;

@@ -101,13 +101,14 @@ impl ReadIndex {
         Ok(dispatched.max(self.applied(partition)))
     }
 
-    /// Obtains a read index from a quorum. Fails early, so that the caller retries, if the lease returns,
-    /// another node leads, or too few nodes are reachable.
+    /// Obtains a read index from a quorum, or from the lease if the lease returns first. Fails early
+    /// if another node leads or too few nodes are reachable.
     async fn confirm_without_lease(
         &self,
         group: &Group,
         partition: PartitionId,
     ) -> Result<RaftIndex, GroupRpcError> {
+        let leader = self.groups.view(partition).leader;
         let mut round = std::pin::pin!(group.read_index());
         let interval = Duration::from_millis(HEARTBEAT_INTERVAL_MS);
         loop {
@@ -115,8 +116,13 @@ impl ReadIndex {
                 return confirmed;
             }
             let has_quorum = self.router.consensus.lost_majority(partition).is_none();
-            if !has_quorum || !self.groups.leads_group(partition) || self.leases.holds_lease(partition) {
+            let view = self.groups.view(partition);
+            if !has_quorum || !view.is_serving || view.leader != leader {
                 return Err(GroupRpcError("the leadership changed during the read".to_owned()));
+            }
+            let announced = group.announced_commit_index();
+            if self.leases.holds_lease(partition) {
+                return Ok(announced);
             }
         }
     }

@@ -79,7 +79,9 @@ async fn client(gateway: Gateway, recorder: Recorder, region: RegionId, number: 
     loop {
         let result = send(increment(number)).await;
         if let Some(response) = success(&result) {
-            if response.headers()["atoll-region"] == region.as_str() {
+            // The version names the region that committed the write.
+            let version = response.headers()["atoll-version"].as_bytes();
+            if version.ends_with(region.as_str().as_bytes()) {
                 recorder.reached(TAKEOVER);
             } else if response.headers().contains_key("idempotent-replayed") {
                 recorder.reached(REPLAYED);

@@ -14,7 +14,8 @@ const COUNTER: &str = "/v1/data/shop/counters/sold";
 async fn increment(node: &ClusterNode, key: &str) -> String {
     let (target, headers) = (format!("POST {COUNTER}"), [("idempotency-key", key)]);
     let response = node.api(&target, &headers, r#"{"add":1}"#).await.expect(200);
-    response.header("atoll-region").to_owned()
+    let (_, region) = response.header("atoll-version").split_once('-').unwrap();
+    region.to_owned()
 }
 
 async fn try_increment(node: &ClusterNode, key: &str) -> TestResponse {
@@ -102,8 +103,8 @@ async fn retries_are_applied_once_across_takeover_restart_and_handback() {
     cluster.stop_node("eu-1").await;
     cluster.start_nodes(&["eu-1"]).await;
     assert_eq!(increment(&cluster[0], "local").await, "eu");
-    let retry = try_increment(&cluster[0], "forwarded").await;
-    assert_eq!(retry.problem(503, "unavailable")["committed_locally"], "unknown");
+    // The outcome has replaced the pin, so the retry does not need the primary.
+    assert_eq!(increment(&cluster[0], "forwarded").await, "us");
 
     cluster.start_nodes(&["us-1"]).await;
     until(async || cluster[0].handles().peers.forwards_writes()).await;

@@ -13,7 +13,7 @@ COUNTER = "/v1/data/shop/counters/sold"
 def increment(node, key):
     """Returns the region that executed the increment."""
     with request(node, "POST", COUNTER, {"add": 1}, {"Idempotency-Key": key}) as response:
-        return response.headers["Atoll-Region"]
+        return response.headers["Atoll-Version"].partition("-")[2]
 
 
 def check_increment(node, key, executor, total):
@@ -65,7 +65,7 @@ def secondaries(sandbox):
     until("the secondary takes over", lambda: cli_json(secondary, "region", "list")["taken_over"])
     check("taken over" in str(secondary.get("/health/region")), "the health probe omits the takeover")
     check_increment(secondary, "b", secondary, 2)
-    until("the retry is rejected", lambda: check_rejected(secondary, "a", "earlier attempt"))
+    check_increment(secondary, "a", primary, 2)
     local = upload(secondary, "local")
 
     note("handback")

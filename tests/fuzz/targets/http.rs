@@ -11,7 +11,6 @@ use atoll::model::request::Operation;
 use atoll::node::Assembly;
 use atoll::ports::store::Family;
 use atoll::wire::keys::log::LogKey;
-use atoll::wire::values;
 use axum::body::Body;
 use axum::http::response::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
@@ -127,10 +126,9 @@ pub(super) fn request(input: &[u8]) -> Verdict {
         .store
         .last(Family::Log, &log.from, &log.to);
     if let Some((_, commit)) = newest.unwrap() {
-        assert_eq!(
-            EncodedCommit::new(values::decode_commit(&commit).unwrap(), FeatureLevel::LATEST).bytes,
-            commit
-        );
+        let decoded = EncodedCommit::try_from(commit).unwrap();
+        let encoded = EncodedCommit::with_trailer(decoded.commit, decoded.trailer, FeatureLevel::LATEST);
+        assert_eq!(encoded.bytes, decoded.bytes);
     }
     if parts.status != StatusCode::SERVICE_UNAVAILABLE {
         SERVER.set(Some(ManuallyDrop::new(server)));

@@ -163,14 +163,15 @@ async fn increment_retried_after_a_resync_is_applied_once() {
     let stall = cluster.disk("eu-1").stall.block(Access::Put, Family::Rows, &[]);
     cluster.start_nodes(&["eu-1"]).await;
     let eu = &cluster[0];
-    let put = eu
-        .api(
-            "PUT /v1/data/shop/registers/k",
-            &[("idempotency-key", "put")],
-            "v",
-        )
-        .await;
-    assert_eq!(put.expect(204).header("atoll-region"), "us");
+    let read = eu.get("eventual", COUNTER).await;
+    assert_eq!(read.expect(200).header("atoll-region"), "us");
+    // A later local delete could miss the value of a forwarded request.
+    for (method, body) in [("PUT", "v"), ("GET", "")] {
+        let target = format!("{method} /v1/data/shop/registers/k");
+        eu.request(&target, &[("atoll-timeout-ms", "100")], body)
+            .await
+            .expect(503);
+    }
     assert_eq!(
         try_increment(eu, "a").await.problem(503, "unavailable")["committed_locally"],
         false

@@ -246,7 +246,9 @@ impl Client<'_> {
                 Err(Failure::NoEffect)
             }
             // S3 errors report the outcome only in their message.
-            503 | 504 if response.text().contains("nothing was changed") => Err(Failure::NoEffect),
+            503 | 504 if response.text().to_lowercase().contains("nothing was changed") => {
+                Err(Failure::NoEffect)
+            }
             503 | 504 => Err(Failure::UnknownEffect),
             _ => {
                 self.run.fail(format!("unexpected response: {event}"));

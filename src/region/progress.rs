@@ -4,6 +4,7 @@
 //! may be unreachable from only this node, or the local replica may have stopped applying entries.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -15,14 +16,17 @@ use crate::supervision::{Activity, Failure};
 
 /// Duration of a read at which the node is stalled: twice the default request timeout.
 const STALL_SECONDS: u32 = 10;
-/// Time within which a read must complete to end a stall. Lower than [`STALL_SECONDS`], so that a
-/// slow node does not flap.
-const RECOVERY_SECONDS: u32 = 5;
+/// Duration above which a read is slow: the default request timeout.
+const SLOW_SECONDS: u32 = 5;
+/// Number of consecutive slow reads at which the node is stalled.
+const SLOW_READS_MAX: u32 = 3;
 
 /// Reports to the health monitor whether linearizable reads complete on this node.
 pub(super) struct ProgressProbe {
     pub(super) reads: Arc<ReadIndex>,
     pub(super) health: Arc<HealthMonitor>,
+    /// Number of consecutive slow reads.
+    pub(super) slow_reads: AtomicU32,
 }
 
 impl ProgressProbe {
@@ -32,10 +36,15 @@ impl ProgressProbe {
             reads.push(self.reads.catch_up_with_leader(group.first));
         }
         // A read fails only after a lost quorum or a removal, which have their own health checks.
-        match seconds_to_complete(join_all(reads)).await {
-            None => self.health.set_reads_stalled(true),
-            Some(seconds) if seconds <= RECOVERY_SECONDS => self.health.set_reads_stalled(false),
-            Some(_) => {}
+        let seconds = seconds_to_complete(join_all(reads)).await;
+        if let Some(seconds) = seconds.filter(|seconds| *seconds <= SLOW_SECONDS) {
+            self.slow_reads.store(0, Ordering::Relaxed);
+            // A read in the last second does not end a stall, so that a slow node does not flap.
+            if seconds < SLOW_SECONDS {
+                self.health.set_reads_stalled(false);
+            }
+        } else if seconds.is_none() || self.slow_reads.fetch_add(1, Ordering::Relaxed) + 1 >= SLOW_READS_MAX {
+            self.health.set_reads_stalled(true);
         }
         Ok(())
     }

@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::execution::POLL_INTERVAL;
 use crate::coordinator::global_quorum::query_region_vectors;
-use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
+use crate::coordinator::replicas::Replicas;
 use crate::model::errors::RegionError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::frontier::Frontier;
-use crate::model::ids::{NodeId, PartitionId, RegionId};
+use crate::model::ids::{NodeId, PartitionId, RegionId, ReplicaId};
 use crate::model::limits;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::replication::inbox::Blocked;
@@ -40,9 +41,15 @@ const WAIT_ROUND: Duration = Duration::from_millis(500);
 const CALL_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 /// Time for log shipping to deliver a change over a working link before the change is fetched.
 const FETCH_DELAY: Duration = Duration::from_millis(limits::GAP_TIMEOUT_MS);
+/// Minimum interval between fetches of one replica's changes to a partition. In a backlog, every
+/// partition waits for all other partitions.
+const FETCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between checks for whether the dependencies of a blocked commit still exist. Exceeds
 /// the time to detect a failed link.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The time of the last fetch for each partition and origin.
+type FetchTimes = BTreeMap<(PartitionId, ReplicaId), Instant>;
 
 /// Sends and serves [`PeerRequest::Barrier`].
 pub(crate) struct Frontiers {
@@ -56,6 +63,7 @@ pub(crate) struct Frontiers {
     /// `None` in a single-node region.
     pub(crate) router: Option<Arc<Router>>,
     pub(crate) replicas: Arc<Replicas>,
+    pub(crate) recent_fetches: Arc<Mutex<FetchTimes>>,
 }
 
 impl Frontiers {
@@ -190,19 +198,18 @@ impl Frontiers {
     /// Waits up to [`WAIT_ROUND`] for the local replicas, and returns the missing changes.
     async fn wait_locally(&self, frontier: &Frontier, holder: RegionId) -> Frontier {
         let started_at = Instant::now();
-        let mut fetch_at = started_at;
         let mut missing = self.partitions.unapplied(frontier);
-        while started_at.elapsed() < WAIT_ROUND {
-            let first = missing.iter().next();
-            let Some((partition, change)) = first else { break };
-            if Instant::now() >= fetch_at {
-                self.fetch(&missing, holder, started_at.elapsed());
-                fetch_at = Instant::now() + SHIPMENT_TIMEOUT;
-            }
-            let applying = self
-                .partitions
-                .wait_until(partition, |view| view.vector.covers(&change));
-            let _ = timeout(SHIPMENT_TIMEOUT, applying).await;
+        while !missing.is_empty() && started_at.elapsed() < WAIT_ROUND {
+            self.fetch(&missing, holder, started_at.elapsed());
+            let changes: Vec<(PartitionId, Dot)> = missing.iter().collect();
+            let applying = async move {
+                for (partition, change) in changes {
+                    self.partitions
+                        .wait_until(partition, |view| view.vector.covers(&change))
+                        .await;
+                }
+            };
+            let _ = timeout(FETCH_INTERVAL, applying).await;
             missing = self.partitions.unapplied(&missing);
         }
         missing
@@ -211,7 +218,13 @@ impl Frontiers {
     /// Starts fetching the changes that are overdue or whose origin cannot ship them.
     fn fetch(&self, missing: &Frontier, holder: RegionId, waited: Duration) {
         let mut wanted: BTreeMap<PartitionId, VersionVector> = BTreeMap::new();
+        let now = Instant::now();
+        let mut recent = self.recent_fetches.lock();
+        recent.retain(|_, fetched_at| now < *fetched_at + FETCH_INTERVAL);
         for (partition, change) in missing.iter() {
+            if recent.contains_key(&(partition, change.replica)) {
+                continue;
+            }
             let origin = change.replica.region;
             let is_due = waited >= FETCH_DELAY || !self.peers.is_shipping(origin);
             // Heartbeats start the recovery of this region's own changes.
@@ -220,6 +233,7 @@ impl Frontiers {
             }
             let reachable = self.peers.reachable_changes(partition).get(&change.replica);
             if reachable >= change.seq || self.peers.is_shipping(holder) {
+                recent.insert((partition, change.replica), now);
                 // Read ahead, so that a backlog does not cost one round trip per barrier.
                 wanted
                     .entry(partition)
@@ -227,6 +241,7 @@ impl Frontiers {
                     .advance(change.replica, change.seq.max(reachable));
             }
         }
+        drop(recent);
         for (partition, vector) in wanted {
             self.handles[usize::from(partition.0)].send(PartitionMessage::CatchUp { holder, vector });
         }

@@ -164,8 +164,9 @@ impl PartitionEngine {
             return missing;
         }
         for Dot { replica, seq } in vector.iter() {
-            let applied = self.state.vector.get(&replica);
-            if seq <= applied {
+            let buffered = self.inbox.blocked_through(replica).unwrap_or(0);
+            let received = self.state.vector.get(&replica).max(buffered);
+            if seq <= received {
                 continue;
             }
             // The region's other incarnations are separate replicas, whose changes are fetched.
@@ -183,7 +184,7 @@ impl PartitionEngine {
             }
             missing.push(MissingRange {
                 replica,
-                first_seq: applied + 1,
+                first_seq: received + 1,
                 last_seq: seq,
                 holder,
             });

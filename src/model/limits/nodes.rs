@@ -146,8 +146,9 @@ pub const DOWNLOAD_MS_MAX: u64 = 600_000;
 pub const FETCH_TIMEOUT_MS: u64 = 10_000;
 
 /// Maximum number of concurrent fetches per node. After an outage every partition may be missing
-/// commits, and the source must still serve its own clients.
-pub const FETCHES_MAX: usize = 8;
+/// commits, and the source must still serve its own clients. Around a failed link, a conditional
+/// write needs one round trip for this many busy partitions.
+pub const FETCHES_MAX: usize = 32;
 
 /// Maximum number of changes requested in one fetch. Uses at most half of the partition's buffer
 /// for commits that await dependencies, so the response fits and is not discarded.

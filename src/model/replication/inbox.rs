@@ -203,6 +203,17 @@ impl Inbox {
             })
     }
 
+    /// Returns the last change of `origin` that is buffered behind a blocked commit without a gap.
+    /// Fetching such changes again would not help.
+    pub fn blocked_through(&self, origin: ReplicaId) -> Option<Seq> {
+        let head = &self.buffered[&self.first_position(origin)?];
+        let mut last = head.is_blocked.then(|| head.offered.commit.last_seq())?;
+        while let Some(held) = self.buffered.get(&(origin, last + 1)) {
+            last = held.offered.commit.last_seq();
+        }
+        Some(last)
+    }
+
     /// Records that the region has applied the frontier of the commit that starts with `first`.
     pub fn unblock(&mut self, first: Dot) {
         if let Some(held) = self.buffered.get_mut(&(first.replica, first.seq)) {

@@ -57,7 +57,9 @@ fn release_blocks_only_its_origin_until_its_frontier_is_applied() {
     }
     assert_eq!(drain(&mut inbox, vector(&[])), [("b".to_owned(), 1)]);
     let first = inbox.blocked().next().unwrap().first;
+    assert_eq!(inbox.blocked_through(first.replica), Some(2));
     inbox.unblock(first);
+    assert_eq!(inbox.blocked_through(first.replica), None);
     assert_eq!(drain(&mut inbox, vector(&[("b", 1)])).len(), 2);
 }
 

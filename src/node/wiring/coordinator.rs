@@ -178,8 +178,9 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let node_forwarder = component!(NodeForwarder:
         node.{identity, namespaces, tracer}, raft, replicas, global_quorum);
     let gatherer = component!(Gatherer: node.{identity}, replicas, node_forwarder);
+    let recent_fetches = Arc::default();
     let frontiers = component!(Frontiers:
-        node.{identity, database, peers, groups, partitions}, handles, router, replicas);
+        node.{identity, database, peers, groups, partitions}, handles, router, replicas, recent_fetches);
     *node.partitions.frontier_waiter.write() = Some(Arc::<Frontiers>::downgrade(&frontiers));
     let barrier_state = Arc::default();
     let barriers = component!(Barriers:

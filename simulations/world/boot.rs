@@ -362,8 +362,9 @@ async fn serve(
             time::sleep_until(due).await;
             let handler = async {
                 let (parts, body) = server.forward(request).await.into_parts();
-                let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
-                Response::from_parts(parts, body)
+                // A real server closes the connection if the body fails.
+                let body = axum::body::to_bytes(body, usize::MAX).await.ok()?;
+                Some(Response::from_parts(parts, body))
             };
             tokio::select! {
                 biased;
@@ -371,7 +372,7 @@ async fn serve(
                 _ = disconnected => drop(pending_replies.lock().remove(&number)),
                 response = handler => {
                     let reply = pending_replies.lock().remove(&number);
-                    if let Some(reply) = reply {
+                    if let Some((reply, response)) = reply.zip(response) {
                         let _ = reply.send((time::now() + response_delay, response));
                     }
                 }

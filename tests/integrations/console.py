@@ -186,7 +186,7 @@ def pages(sandbox):
     console.click("Disable read-after-create")
     console.click("Enable read-after-create")
     console.submit("Change consistency", level="Strong")
-    console.shows("strong", console.page.locator("h2", has_text="Consistency"))
+    console.shows("Strong", console.page.locator("h2", has_text="Consistency"))
     console.submit("Enable logging", target="photos", prefix="logs/", date="Event time")
     console.shows("Requests are logged to")
     console.click("Disable logging")

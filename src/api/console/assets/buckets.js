@@ -429,7 +429,7 @@ function settings({ bucket }) {
       bucketLock(bucket, lock, versioning === "enabled"),
       setting(
         "Consistency",
-        default_consistency.replace("_", " "),
+        default_consistency,
         button("Change consistency", changeLevel),
         "Tools that lock by listing objects, such as restic, need strong when they run in several regions.",
       ),

@@ -112,17 +112,43 @@ impl Fetcher {
                             | FetchError::Unreachable
                             | FetchError::Link(LinkError::Stalled(_))
                     );
-                    if matches!(error, FetchError::Unrequested) {
-                        let detail = format!("the request was for {missing}");
-                        self.violations
-                            .record(Violation::ForeignChanges, &region, &detail);
-                    }
+                    self.record_failure(region, partition, missing, &error);
                     let error = error_chain(&error);
                     tracing::debug!(own = %self.region, %region, %error, "failed to fetch missing commits");
                 }
             }
         }
         any_timed_out
+    }
+
+    /// Records a protocol violation, or evidence that the partition needs a resync.
+    fn record_failure(
+        &self,
+        region: RegionId,
+        partition: PartitionId,
+        missing: &MissingRange,
+        error: &FetchError,
+    ) {
+        if matches!(error, FetchError::Unrequested) {
+            let detail = format!("the request was for {missing}");
+            self.violations
+                .record(Violation::ForeignChanges, &region, &detail);
+        }
+        if matches!(
+            error,
+            FetchError::Link(_) | FetchError::TimedOut | FetchError::Unreachable
+        ) {
+            return;
+        }
+        let last = Dot {
+            replica: missing.replica,
+            seq: missing.last_seq,
+        };
+        let peer = self.peers.region(&region);
+        if region == missing.holder || peer.is_some_and(|peer| peer.watermark(partition).covers(&last)) {
+            self.partitions
+                .update(partition, |view| view.unlogged = Some(last));
+        }
     }
 
     /// Waits until `source` is unreachable and a reachable node has the first missing change.

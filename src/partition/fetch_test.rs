@@ -57,6 +57,20 @@ fn start(node: &TestNode) -> tokio::task::JoinHandle<(bool, usize)> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_response_is_evidence_for_a_resync() {
+    let node = TestNode::start(1, &[("eu", 1)]).await;
+    drop(connect(&node, "eu-1"));
+    assert_eq!(start(&node).await.unwrap(), (false, 0));
+    assert_eq!(node.handles.partitions.view(P).unlogged, None);
+
+    let mut streams = connect(&node, "eu-1");
+    let fetching = start(&node);
+    respond(&mut streams, false).await;
+    assert_eq!(fetching.await.unwrap(), (false, 0));
+    assert_eq!(node.handles.partitions.view(P).unlogged, Some(dot("eu", 1)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn fetch_tries_known_holder_then_other_nodes() {
     let node = TestNode::start(1, &[("eu", 3)]).await;
     let mut streams = ["eu-1", "eu-2", "eu-3"].map(|name| connect(&node, name));

@@ -182,7 +182,11 @@ impl Resyncer {
                     replica: missing.replica,
                     seq: missing.last_seq,
                 };
-                if now.millis_since(since) >= limits::RESYNC_AFTER_MS {
+                let Some(delay_ms) = self.resync_delay_ms(partition, &last) else {
+                    state.missing_since.remove(&partition);
+                    continue;
+                };
+                if now.millis_since(since) >= delay_ms {
                     due.push((partition, Some([last].into_iter().collect())));
                 }
                 continue;
@@ -195,6 +199,18 @@ impl Resyncer {
             self.publish_progress(empty, 0);
         }
         due
+    }
+
+    /// Returns how long `last` must be missing before a resync, or `None` while no source is reachable.
+    ///
+    /// A resync ignores release barriers, so a fetch that failed with its link must be retried first.
+    fn resync_delay_ms(&self, partition: PartitionId, last: &Dot) -> Option<u64> {
+        let unlogged = self.partitions.read(partition, |view| view.unlogged);
+        if unlogged.is_some_and(|change| self.partitions.is_missing(partition, &change)) {
+            return Some(limits::RESYNC_AFTER_MS);
+        }
+        let reachable = self.surveyor.peers.reachable_changes(partition);
+        reachable.covers(last).then_some(2 * limits::FETCH_BACKOFF_MS_MAX)
     }
 
     /// Returns the pending request to merge rows from a diverged replica in this region. Returns

@@ -63,6 +63,8 @@ pub struct PartitionView {
     pub held_commits: usize,
     /// Missing changes that could not be fetched from any other region.
     pub missing: Option<MissingRange>,
+    /// The end of the last range that a region had applied, but could not supply from its log.
+    pub unlogged: Option<Dot>,
     /// The reason why the partition has stopped, if it has.
     pub stopped: Option<String>,
     /// The reason why the partition is temporarily rejecting writes, if it is.

@@ -88,9 +88,31 @@ impl Barriers {
                 Box::pin(self.acquire(subrequests, request, response.region, &output.session, timeout))
                     .await?;
             }
+            result if response.level != Some(Consistency::Eventual) => {
+                self.check_read(result, deadline).await?
+            }
             _ => {}
         }
         Ok(response)
+    }
+
+    /// Delays the read of a release that a resync may have delivered ahead of its frontier.
+    pub(super) async fn check_read(
+        &self,
+        result: &QueryResult,
+        deadline: Instant,
+    ) -> Result<(), RegionError> {
+        let is_release = matches!(result, QueryResult::Object(Some(found)) if found.version.is_release());
+        if !is_release || self.partitions.resyncs.load(Ordering::Acquire) == 0 {
+            return Ok(());
+        }
+        let recovered = Box::pin(timeout_at(deadline, self.recover())).await;
+        recovered.map_err(|_| {
+            RegionError::unavailable(
+                "the object was written conditionally, and this region is still resyncing earlier \
+                 writes: try again, or use another region",
+            )
+        })
     }
 
     /// Returns whether the feature level supports barriers. A node's first conditional writes wait

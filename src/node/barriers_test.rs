@@ -1,6 +1,8 @@
 //! Tests that conditional S3 writes order the writes of all partitions (decision 0102). The link
 //! between `eu` and `ap` is paused, so their changes are relayed only if a barrier depends on them.
 
+use std::sync::atomic::Ordering;
+
 use crate::model::feature_level::FeatureLevel;
 use crate::model::frontier::Frontier;
 use crate::model::ids::PartitionId;
@@ -83,6 +85,22 @@ async fn check_barriers(cluster: &TestCluster) {
 async fn lock_guards_objects_in_other_partitions() {
     let cluster = Box::pin(start(1)).await;
     Box::pin(check_barriers(&cluster)).await;
+
+    // After a resync, any write that the home has applied could be a dependency of a release.
+    let ap = cluster.node("ap-1");
+    write_states(cluster.node("eu-1"), "resync").await;
+    for (partition, vector) in cluster.node("eu-1").handles().partitions.vectors() {
+        until(async || {
+            ap.handles()
+                .peers
+                .reachable_changes(partition)
+                .covers_all(&vector)
+        })
+        .await;
+    }
+    ap.handles().partitions.resyncs.fetch_add(1, Ordering::AcqRel);
+    send(ap, "GET /photos/ap-1", &[], "").await;
+    assert_states(ap, "resync").await;
     cluster.stop().await;
 }
 

@@ -219,12 +219,12 @@ impl RemoteLookups {
         let request = PeerRequest::Execute(Box::new(query.clone()));
         for link in candidates(peer, partition) {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let is_usable = self.peers.is_responsive(&link) && !remaining.is_zero();
+            let is_usable = self.peers.may_respond(&link) && !remaining.is_zero();
             let Some(connection) = link.outbound().filter(|_| is_usable) else {
                 continue;
             };
             let unresponsive = async {
-                while self.peers.is_responsive(&link) {
+                while self.peers.may_respond(&link) {
                     sleep(LIVENESS_POLL_INTERVAL).await;
                 }
             };

@@ -26,6 +26,9 @@ use crate::wire::messages::Ping;
 /// second.
 pub(crate) const QUARANTINE: Duration = Duration::from_secs(3);
 
+/// Time for this process to read the messages that arrived while it was paused.
+const SILENCE_CONFIRMATION_MS: u64 = 200;
+
 const AUTH_KEY_MISMATCH: &str = "the peer's auth.key differs from this node's, so access keys created on one node may not \
      work on the other: copy the same file to all nodes and run `atoll config reload`";
 
@@ -99,6 +102,8 @@ struct Inner {
     last_ping: Option<Ping>,
     /// Arrival time of the peer's last message.
     last_seen_at: Option<Tick>,
+    /// Time of the first call to [`Link::confirm_silence`] since the peer's last message.
+    silence_noticed_at: Option<Tick>,
     suspicion: FailureDetector,
     clock: ClockOffsets,
     certificate_expires: Option<SystemTime>,
@@ -161,6 +166,7 @@ impl Link {
             has_auth_key_mismatch: false,
             last_ping: None,
             last_seen_at: None,
+            silence_noticed_at: None,
             suspicion: FailureDetector::new(heartbeat_ms),
             clock: ClockOffsets::default(),
             certificate_expires: None,
@@ -351,6 +357,7 @@ impl Link {
     pub(crate) fn on_message(&self, now: Tick) {
         let mut inner = self.inner.lock();
         inner.last_seen_at = Some(now);
+        inner.silence_noticed_at = None;
         inner.suspicion.on_heartbeat(now);
     }
 
@@ -383,6 +390,13 @@ impl Link {
             .lock()
             .last_seen_at
             .is_some_and(|at| now.millis_since(at) <= timeout_ms)
+    }
+
+    /// Records that the peer's messages are overdue. Returns whether that was first noticed long
+    /// enough ago to rule out a pause of this process as the cause.
+    pub(super) fn confirm_silence(&self, now: Tick) -> bool {
+        let noticed_at = *self.inner.lock().silence_noticed_at.get_or_insert(now);
+        now.millis_since(noticed_at) >= SILENCE_CONFIRMATION_MS
     }
 
     /// Returns the time of the last message from the node, if any has arrived since startup.

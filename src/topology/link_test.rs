@@ -42,20 +42,34 @@ fn connection() -> Arc<dyn Connection> {
     }))
 }
 
-#[test]
-fn quarantine_reason_survives_connection_changes() {
+fn new_link() -> Link {
     let target = DialTarget {
         region: "eu-west".parse().unwrap(),
         node: "eu-west-1".parse().unwrap(),
         address: "localhost:1".to_owned(),
     };
-    let link = Link::new(
+    Link::new(
         target,
         PartitionCount::new(1).unwrap(),
         Arc::default(),
         200,
         LeadershipClaim::empty(),
-    );
+    )
+}
+
+#[test]
+fn silence_is_confirmed_only_after_queued_messages_could_be_read() {
+    let link = new_link();
+    link.on_message(Tick::from_millis(0));
+    assert!(!link.confirm_silence(Tick::from_millis(2000)));
+    link.on_message(Tick::from_millis(2010));
+    assert!(!link.confirm_silence(Tick::from_millis(4000)));
+    assert!(link.confirm_silence(Tick::from_millis(4200)));
+}
+
+#[test]
+fn quarantine_reason_survives_connection_changes() {
+    let link = new_link();
     let status = |millis| {
         let view = link.view(Tick::from_millis(millis));
         (view.quarantined_until.is_some(), view.last_error)

@@ -215,6 +215,12 @@ impl PeerRegions {
         link.outbound().is_some() && link.is_reachable(self.clock.tick(), timeout_ms)
     }
 
+    /// Like [`Self::is_responsive`], but also true briefly after a node is first found unresponsive.
+    /// After a pause of this process, every node appears unresponsive until its messages are read.
+    pub fn may_respond(&self, link: &Link) -> bool {
+        self.is_responsive(link) || (link.outbound().is_some() && !link.confirm_silence(self.clock.tick()))
+    }
+
     /// Returns whether a region has no responsive node.
     pub fn is_down(&self, peer: &PeerRegion) -> bool {
         !peer.links().iter().any(|link| self.is_responsive(link))

@@ -102,7 +102,7 @@ impl CliError {
             Self::Client(error) => client::hint(error),
             Self::OutcomeUnknown { key, .. } => Some(format!(
                 "the write may have been applied; retry with --idempotency-key {key} to apply it \
-                 exactly once, and send the retry to the same region"
+                 exactly once, and name the region of the first attempt with --retry-of REGION"
             )),
             _ => None,
         };

@@ -75,7 +75,7 @@ impl Retry<'_> {
                 return deposed == Some(*region);
             }
             let is_leaving = self.regions().peers.list().state(region) == Some(MemberState::Leaving);
-            transaction.needs_deduplication() && (earlier == Some(*region) || is_leaving)
+            transaction.has_explicit_key() && (earlier == Some(*region) || is_leaving)
         };
         let Some(region) = catching_up.await.into_iter().find(is_required) else {
             return Ok(());

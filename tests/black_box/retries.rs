@@ -168,6 +168,10 @@ async fn outcomes_follow_the_home_region() {
     let retry = [STRONG, ("Atoll-Retry", "eu-west")];
     let unknown = increment(ap, "three", &retry).await.expect(503);
     assert_eq!(unknown.json()["committed_locally"], "unknown");
+    let plain_retry = [("Idempotency-Key", "four"), ("Atoll-Retry", "eu-west")];
+    data_request(ap, "PUT", "shop/registers/k", &plain_retry, "x")
+        .await
+        .expect(503);
     eu.resume_all().await;
     cluster.converged().await;
     increment(ap, "three", &retry).await.expect(200);

@@ -235,8 +235,18 @@ def lost_responses(run):
     check(time.monotonic() - started >= 2, "Retry-After was ignored")
     proxies[0].on_write = lambda: b""
     fails("outcome_unknown", run.client(proxies, timeout=3).write, ["put", "lock", "", {"if_absent": []}])
-    run.client(proxies).write(["put", "plain", ""])
-    equal(proxies[1].writes + proxies[2].writes, 1)
+    for write in ["put", "plain", ""], ["delete", "register", "plain"]:
+        equal(fails("outcome_unknown", run.client(proxies, timeout=3).write, write).region, EAST)
+    equal(proxies[1].writes + proxies[2].writes, 0)
+
+
+@scenario
+def write_without_effect_fails_over(run):
+    proxies, body = run.proxies(), b'{"code": "unavailable", "committed_locally": false}'
+    head = b"HTTP/1.1 503 Error\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(body)
+    proxies[0].on_write = lambda: head + body
+    run.client(proxies).write(["put", "k", ""])
+    equal([proxies[0].writes, proxies[1].writes + proxies[2].writes], [1, 1])
 
 
 @scenario
@@ -266,7 +276,8 @@ def global_name(run):
     name.node = east
     until("the client follows the name back", repeat, seconds=30)
     name.on_write = partial(lose_response_and_move, west)
-    client.write(["put", "plain", ""])
+    fails("outcome_unknown", client.write, ["put", "plain", ""])
+    client.write(["put", "next", ""])
     run.settle()
     equal(client.counter("k", region=WEST), 3)
 

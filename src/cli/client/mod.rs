@@ -144,5 +144,6 @@ fn default_headers(options: &RequestOptions) -> Result<HeaderMap, ClientError> {
     insert("atoll-consistency", options.consistency.map(Consistency::as_str))?;
     insert("atoll-session", options.session.as_deref())?;
     insert("atoll-expect-region", options.expect_region.as_deref())?;
+    insert("atoll-retry", options.retry_of.as_deref())?;
     Ok(headers)
 }

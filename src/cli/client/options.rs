@@ -30,6 +30,10 @@ pub(crate) struct RequestOptions {
     #[arg(long, value_name = "REGION", global = true, help_heading = "Connection")]
     pub(crate) expect_region: Option<String>,
 
+    /// Region that received the first attempt of a write with the same idempotency key
+    #[arg(long, value_name = "REGION", global = true, help_heading = "Connection")]
+    pub(crate) retry_of: Option<String>,
+
     /// Placement of a new namespace or bucket, or the placement that a listing or a cluster command
     /// applies to; `global` selects the data that all regions store
     #[arg(long, value_name = "NAME", global = true, help_heading = "Connection")]
@@ -122,6 +126,7 @@ impl RequestOptions {
             session: None,
             placement: None,
             expect_region: None,
+            retry_of: None,
             auth_key: None,
             key: None,
             timeout_ms: 5000,

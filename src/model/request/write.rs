@@ -15,7 +15,7 @@ use crate::model::limits;
 use crate::model::lock::{LockChange, LockRejection};
 use crate::model::notification::Notification;
 use crate::model::policy::Permission;
-use crate::model::record::{RecordId, RecordType, RowId, Version};
+use crate::model::record::{RecordId, RowId, Version};
 use crate::model::rows::Operation;
 use crate::model::rows::bounded::{BoundedOperation, BoundedRejection};
 use crate::model::rows::counter::CounterOverflow;
@@ -263,20 +263,6 @@ impl Transaction {
             Operation::UpdateUpload { .. } => false,
             _ => true,
         })
-    }
-
-    /// Returns whether retries depend on the client's idempotency key for a correct result, as they
-    /// do for counter updates and conditional writes.
-    #[must_use]
-    pub fn needs_deduplication(&self) -> bool {
-        let is_repeatable = |write: &WriteRequest| {
-            write.precondition == Precondition::None
-                && matches!(
-                    write.operation.record_type(),
-                    RecordType::Register | RecordType::Set | RecordType::Map | RecordType::Flag
-                )
-        };
-        self.has_explicit_key() && !self.writes.iter().all(is_repeatable)
     }
 
     /// Returns whether the client chose an idempotency key for the transaction.

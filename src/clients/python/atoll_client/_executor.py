@@ -1,8 +1,8 @@
 """Retries and failover.
 
-Invariant: once a write that is not repeatable may have run in a region, it runs in no other
-region, because outcomes replicate asynchronously. An endpoint can lead to another region at any
-time, so nodes enforce the invariant through `Atoll-Expect-Region`.
+Invariant: once a write may have run in a region, it runs in no other region, because outcomes
+replicate asynchronously. An endpoint can lead to another region at any time, so nodes enforce
+the invariant through `Atoll-Expect-Region`.
 
 A redirect only selects among the configured endpoints. Its URLs are never used, so a response cannot
 direct credentials or data to another server.
@@ -62,7 +62,6 @@ class Call(Generic[T]):
     scope: str | None = None
     body: Any = None
     idempotency_key: str | None = None
-    is_repeatable: bool = True
     stream: bool = False
 
     @property
@@ -126,7 +125,7 @@ class Executor:
                         continue
                     if error.may_have_run and region != UNKNOWN_REGION:
                         uncertain_region = uncertain_region or region
-                        required = required if call.is_repeatable else uncertain_region
+                        required = uncertain_region if call.idempotency_key else required
                     if not (error.is_temporary or has_moved):
                         raise
                     # A rate limit is no reason to change regions.

@@ -114,7 +114,6 @@ class AsyncNamespace:
             self._scope(key),
             body={"operations": [write.operation for write in writes]},
             idempotency_key=idempotency_key or secrets.token_hex(16),
-            is_repeatable=all(write.is_repeatable for write in writes),
         )
         return await self._executor.run(call)
 

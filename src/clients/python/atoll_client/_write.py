@@ -101,18 +101,6 @@ class Write:
         """Replaces only the versions of a register that were read with this causal context."""
         return self._with(context=context)
 
-    @property
-    def is_repeatable(self) -> bool:
-        """Whether the write may be applied in two regions.
-
-        An increment would count twice, and a precondition could fail because of the write's own
-        first attempt.
-        """
-        return self.operation["type"] not in ("counter", "bounded_counter") and not self.operation.keys() & {
-            "if_match",
-            "if_none_match",
-        }
-
     def _with(self, **options: Any) -> Self:
         return type(self)(**self.operation | options)
 

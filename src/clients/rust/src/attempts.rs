@@ -1,8 +1,8 @@
 //! Retries and failover for one call.
 //!
-//! Invariant: once a write that is not repeatable may have run in a region, it runs in no other
-//! region, because outcomes replicate asynchronously. An endpoint can lead to another region at
-//! any time, so nodes enforce the invariant through `Atoll-Expect-Region`.
+//! Invariant: once a write may have run in a region, it runs in no other region, because outcomes
+//! replicate asynchronously. An endpoint can lead to another region at any time, so nodes enforce
+//! the invariant through `Atoll-Expect-Region`.
 //!
 //! A redirect only selects among the configured endpoints. Its URLs are never used, so a response
 //! cannot direct credentials or data to another server.
@@ -19,18 +19,11 @@ const REDIRECTS_MAX: u32 = 2;
 /// Limits the backoff to 1.6 s, so that a call resumes soon after a DNS failover.
 const BACKOFF_STEPS_MAX: u32 = 5;
 
-/// The properties of a write that determine how it is retried.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Idempotency<'a> {
-    pub(crate) key: &'a str,
-    /// Whether the write may be applied in two regions.
-    pub(crate) is_repeatable: bool,
-}
-
 pub(crate) struct Attempts<'a> {
     client: &'a Client,
     namespace: &'a str,
-    write: Option<Idempotency<'a>>,
+    /// Present if the call writes records.
+    idempotency_key: Option<&'a str>,
     started: Instant,
     /// Number of failed attempts per endpoint.
     failures: Vec<u32>,
@@ -46,12 +39,12 @@ impl<'a> Attempts<'a> {
     pub(crate) async fn start(
         client: &'a Client,
         request: &'a Request,
-        write: Option<Idempotency<'a>>,
+        idempotency_key: Option<&'a str>,
     ) -> Result<Self, ClientError> {
         let mut attempts = Self {
             client,
             namespace: request.path.namespace().unwrap_or_default(),
-            write,
+            idempotency_key,
             started: Instant::now(),
             failures: vec![0; client.router.urls.len()],
             redirects: 0,
@@ -71,7 +64,7 @@ impl<'a> Attempts<'a> {
             ..
         } = self.client;
         router.refresh().await;
-        let is_pinned = self.write.is_some_and(|write| !write.is_repeatable);
+        let is_pinned = self.idempotency_key.is_some();
         let required = self
             .uncertain_region
             .as_deref()
@@ -110,8 +103,11 @@ impl<'a> Attempts<'a> {
             let session = self.client.session.lock().header(scope, &self.region);
             request.set_header("atoll-session", (!session.is_empty()).then_some(&session))?;
             request.set_header("atoll-consistency", config.consistency.map(Consistency::as_str))?;
-            request.set_header("idempotency-key", self.write.map(|write| write.key))?;
-            request.set_header("atoll-retry", self.write.and(self.uncertain_region.as_deref()))?;
+            request.set_header("idempotency-key", self.idempotency_key)?;
+            request.set_header(
+                "atoll-retry",
+                self.idempotency_key.and(self.uncertain_region.as_deref()),
+            )?;
         }
         Ok(request)
     }
@@ -170,14 +166,14 @@ impl<'a> Attempts<'a> {
     }
 
     fn give_up(&self, error: ClientError) -> ClientError {
-        match (self.write, &self.uncertain_region) {
+        match (self.idempotency_key, &self.uncertain_region) {
             // The region stores these rejections as the outcome of the idempotency key.
-            (Some(write), Some(region))
+            (Some(key), Some(region))
                 if !matches!(error.code(), Some("precondition_failed" | "sold_out")) =>
             {
                 ClientError::OutcomeUnknown {
                     region: region.clone(),
-                    idempotency_key: write.key.to_owned(),
+                    idempotency_key: key.to_owned(),
                     source: Box::new(error),
                 }
             }

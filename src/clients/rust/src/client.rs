@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::attempts::{Attempts, Idempotency};
+use crate::attempts::Attempts;
 use crate::node::{BufferedResponse, DescribeOperation, Request};
 use crate::router::Router;
 use crate::session::{Scope, Session};
@@ -79,11 +79,11 @@ impl Client {
         &self,
         request: Request,
         scope: &Scope,
-        write: Option<Idempotency<'_>>,
+        idempotency_key: Option<&str>,
         operation: DescribeOperation<'_>,
         parse: impl Fn(&BufferedResponse) -> serde_json::Result<T>,
     ) -> Result<T, ClientError> {
-        let mut attempts = Attempts::start(self, &request, write).await?;
+        let mut attempts = Attempts::start(self, &request, idempotency_key).await?;
         loop {
             let node = self.router.node(attempts.index);
             let response = node

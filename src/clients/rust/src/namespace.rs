@@ -9,7 +9,6 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Value, from_slice, json};
 
-use crate::attempts::Idempotency;
 use crate::node::types::{MergeError, RecordName};
 use crate::node::{BufferedResponse, Request, RequestPath, absent_as_none, backoff};
 use crate::session::Scope;
@@ -151,10 +150,6 @@ impl Namespace {
             self.path(["batch"])?,
             &json!({ "operations": writes }),
         );
-        let idempotency = Idempotency {
-            key,
-            is_repeatable: writes.iter().all(Write::is_repeatable),
-        };
         let parse = |response: &BufferedResponse| match from_slice(&response.body)? {
             Response { results } if results.len() == writes.len() => Ok(results),
             _ => Err(serde_json::Error::custom("wrong number of results")),
@@ -164,7 +159,7 @@ impl Namespace {
             .call(
                 request,
                 &Scope::of_key(&self.name, first),
-                Some(idempotency),
+                Some(key),
                 &operation,
                 parse,
             )

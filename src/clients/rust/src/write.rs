@@ -121,14 +121,6 @@ impl Write {
     pub(crate) fn key(&self) -> &str {
         self.0["key"].as_str().unwrap_or_default()
     }
-
-    /// Returns whether the write may be applied in two regions. An increment would count twice, and
-    /// a precondition could fail because of the write's own first attempt.
-    pub(crate) fn is_repeatable(&self) -> bool {
-        !matches!(self.0["type"].as_str(), Some("counter" | "bounded_counter"))
-            && self.0["if_match"].is_null()
-            && self.0["if_none_match"].is_null()
-    }
 }
 
 fn strings(items: impl IntoIterator<Item: Into<String>>) -> Vec<String> {

@@ -222,10 +222,7 @@ impl Executor {
         loop {
             let stored = self.namespaces.stored_name(&execution.request.namespace);
             let decision = self.guarantees.enter(execution).await;
-            if matches!(
-                decision,
-                Ok(RoutingDecision::Local(_) | RoutingDecision::AssignHome)
-            ) {
+            if let Ok(RoutingDecision::Local(_) | RoutingDecision::AssignHome) = &decision {
                 self.prepare_locally(execution).await?;
             }
             // Checked after the waits, during which a resync may have delivered the binding.

@@ -141,7 +141,7 @@ impl HomeClaims {
                 }
                 // Fail early, so that a forwarding region receives a definite rejection.
                 NotHome::Unverified(_) if execution.remaining() > request.timeout / 4 => {
-                    sleep(POLL_INTERVAL).await
+                    sleep(POLL_INTERVAL).await;
                 }
                 NotHome::TakingOver { .. } | NotHome::Recovering(_) | NotHome::Unverified(_) => {
                     return Err(RegionError::unavailable(error.to_string()));

@@ -66,8 +66,7 @@ pub(super) async fn open_store(
         memtable_bytes: usize::try_from(cluster.storage.memtable_bytes).unwrap_or(usize::MAX),
         disk_reserve_bytes: cluster.storage.disk_reserve_bytes,
     };
-    let clock = SystemClock::with_offset_ms(options.clock_offset_ms);
-    let now = clock.now();
+    let now = SystemClock::with_offset_ms(options.clock_offset_ms).now();
     let expected = ExpectedIdentity {
         cluster: cluster.cluster,
         region: options.region,

@@ -270,7 +270,7 @@ async fn delete_all(prefix: &ObjectName, s3: &S3Client, context: &mut Context) -
         Ok::<_, CliError>(stream::iter(objects))
     });
     let transfer = Transfer::new(s3, 1, true);
-    transfer.run(deleted.try_flatten(), context).await
+    Box::pin(transfer.run(deleted.try_flatten(), context)).await
 }
 
 /// Applies an action to every object under a prefix.

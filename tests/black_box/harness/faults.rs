@@ -185,14 +185,14 @@ impl Cluster {
     /// Stops all packet loss. Delays remain.
     pub(crate) fn heal(&self) {
         for_each_link(self.nodes(), self.nodes(), |sender, receiver| {
-            sender.set_loss(receiver, 0)
+            sender.set_loss(receiver, 0);
         });
     }
 
     /// Delays the packets between two groups of nodes by `one_way` in each direction.
     pub(crate) fn delay(&self, left: &[Arc<Node>], right: &[Arc<Node>], one_way: Duration) {
         for_each_link(left, right, |sender, receiver| {
-            sender.set_delay(receiver, one_way)
+            sender.set_delay(receiver, one_way);
         });
     }
 }

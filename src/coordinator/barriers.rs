@@ -89,7 +89,7 @@ impl Barriers {
                     .await?;
             }
             result if response.level != Some(Consistency::Eventual) => {
-                self.check_read(result, deadline).await?
+                self.check_read(result, deadline).await?;
             }
             _ => {}
         }

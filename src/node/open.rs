@@ -53,6 +53,14 @@ fn continuity_of(report: &OpenReport) -> Continuity {
     }
 }
 
+fn rocks_config(cluster: &ClusterConfig) -> RocksConfig {
+    RocksConfig {
+        block_cache_bytes: usize::try_from(cluster.storage.block_cache_bytes).unwrap_or(usize::MAX),
+        memtable_bytes: usize::try_from(cluster.storage.memtable_bytes).unwrap_or(usize::MAX),
+        disk_reserve_bytes: cluster.storage.disk_reserve_bytes,
+    }
+}
+
 /// Opens the stores of one engine. `open_disks` runs once the data directory is locked and has been
 /// found to belong to this node.
 pub(super) async fn open_store(
@@ -61,12 +69,9 @@ pub(super) async fn open_store(
     open_disks: impl FnOnce() -> Result<Disks, DiskError> + Send + 'static,
     encryption: Option<&Encryption>,
 ) -> Result<OpenedStore, StartError> {
-    let config = RocksConfig {
-        block_cache_bytes: usize::try_from(cluster.storage.block_cache_bytes).unwrap_or(usize::MAX),
-        memtable_bytes: usize::try_from(cluster.storage.memtable_bytes).unwrap_or(usize::MAX),
-        disk_reserve_bytes: cluster.storage.disk_reserve_bytes,
-    };
-    let now = SystemClock::with_offset_ms(options.clock_offset_ms).now();
+    let config = rocks_config(cluster);
+    let clock = SystemClock::with_offset_ms(options.clock_offset_ms);
+    let now = clock.now();
     let expected = ExpectedIdentity {
         cluster: cluster.cluster,
         region: options.region,

@@ -299,8 +299,14 @@ impl Executor {
             self.settings.assign_home(execution).await
         };
         let cause = "creating a bounded counter needs a home region, but the namespace was not assigned one";
-        match timeout_at(execution.deadline, assigning).await {
+        let assigned = timeout_at(execution.deadline, assigning).await;
+        let home = self
+            .namespaces
+            .read(&request.namespace, |config| config.home_region);
+        match assigned {
             Ok(Ok(None)) => Ok(None),
+            // A concurrent assignment makes this request's election outdated.
+            Ok(Err(_)) if home.is_some() => Ok(None),
             Ok(Ok(Some(arbiter))) if request.origin.is_client() => {
                 Ok(Some(Target::Authority(arbiter.into())))
             }

@@ -316,7 +316,7 @@ async fn exactly_one_concurrent_creation_succeeds() {
                 .filter(|response| response.status == status)
                 .count()
         };
-        assert_eq!((count(204), count(409)), (1, 3), "round {round}");
+        assert_eq!((count(204), count(409)), (1, 3), "round {round}: {responses:?}");
         cluster[round].request_ok(&format!("DELETE {PATH}"), "").await;
     }
     cluster.stop().await;

@@ -1,7 +1,8 @@
 """Runs real S3 applications from three regions over lossy links.
 
 These cases back the table in docs/guides/s3-clients.md. Applications hand data to each other
-without waiting for replication.
+without waiting for replication. Only the final comparison of all regions waits, unless a comment
+gives another reason.
 """
 
 import contextlib
@@ -102,7 +103,8 @@ class Workspace:
         """Applies while other workspaces compete for the lock.
 
         OpenTofu reads the lock file after a 412, and stops waiting if the holder has deleted the
-        file in between. Even a linearizable store allows that.
+        file in between. Amazon S3 has the same race. Each competitor unlocks once, which bounds the
+        reruns. `check_held_lock` verifies that the file is never missing while the lock is held.
         """
         for _ in REGIONS[1:]:
             try:
@@ -130,6 +132,17 @@ def read_json(node, key):
     return json.load(node.s3.get_object(Bucket=BUCKET, Key=key)["Body"])
 
 
+def check_held_lock(cluster):
+    """Checks that a region can read the current lock file immediately after a 412."""
+    lock = {"Bucket": BUCKET, "Key": "held.tflock"}
+    for number, (holder, waiter) in enumerate(itertools.permutations(cluster.nodes, 2)):
+        etag = holder.s3.put_object(**lock, Body=str(number), IfNoneMatch="*")["ETag"]
+        with must_fail("acquiring a held lock", ClientError):
+            waiter.s3.put_object(**lock, IfNoneMatch="*")
+        check(read_json(waiter, lock["Key"]) == number, f"{waiter.region} read an earlier lock")
+        holder.s3.delete_object(**lock, IfMatch=etag)
+
+
 def check_state(cluster, workspaces):
     cluster.converge()
     applied = {name for workspace in workspaces for name in workspace.applied}
@@ -143,8 +156,14 @@ def check_state(cluster, workspaces):
 def opentofu_loss(sandbox):
     cluster, workspaces = start_opentofu(sandbox)
     apply_concurrently(workspaces, ROUNDS)
-    # The last lock holder must not be isolated before its state has left the region.
-    cluster.converge()
+    check_held_lock(cluster)
+    # A region that is isolated right after its apply may have the only copy of the state. The next
+    # apply can then wait or fail, but must not continue from an earlier state.
+    workspaces[-1].contend()
+    with isolated(cluster, cluster.nodes[-1]), contextlib.suppress(Failed):
+        workspaces[0].apply(lock_seconds=0)
+    # Once another region has applied, the same partition affects only the isolated region.
+    workspaces[0].contend()
     with isolated(cluster, cluster.nodes[-1]):
         apply_concurrently(workspaces[:-1], rounds=1)
         with must_fail("an apply without the home region", Failed):
@@ -157,6 +176,7 @@ def opentofu_pause(sandbox):
     cluster, workspaces = start_opentofu(sandbox)
     home, second, third = cluster.nodes
     cli(third, "link", "pause", second.region)
+    check_held_lock(cluster)
     for workspace in [*workspaces, *reversed(workspaces)]:
         workspace.apply()
     apply_concurrently(workspaces, rounds=2)
@@ -184,6 +204,7 @@ def opentofu_cuts(sandbox):
                 failures += len(errors)
                 note(f"an apply failed: {errors[0]}")
                 # A lock request with an unknown outcome can leave the lock behind, as on Amazon S3.
+                # The guide allows `force-unlock` only after the regions have reconnected.
                 cluster.converge()
                 with contextlib.suppress(home.s3.exceptions.NoSuchKey):
                     workspaces[0].run("force-unlock", "-force", read_json(home, f"{STATE}.tflock")["ID"])
@@ -226,11 +247,11 @@ def iceberg(sandbox):
     catalogs[home].create_table("shop.sales", row(0).schema)
     for number, (writer, reader) in zip(range(COMMITS), itertools.cycle(itertools.permutations(cluster.nodes, 2))):
         hand_over(writer, reader, number)
-    cluster.converge()
     with isolated(cluster, home):
         hand_over(second, third, COMMITS)
         with must_fail("reading a commit from the other side of a partition", OSError):
             table(home)
+    # The partition lasts until the nodes have reconnected.
     cluster.converge()
     hand_over(home, third, COMMITS + 1)
     return f"each of {COMMITS + 2} commits was read at once in another region"
@@ -241,7 +262,7 @@ def delta(sandbox):
     import deltalake
 
     cluster = start(sandbox)
-    home, second, third = cluster.nodes
+    _, second, third = cluster.nodes
     location = f"s3://{BUCKET}/sales"
 
     def storage(node):
@@ -253,18 +274,23 @@ def delta(sandbox):
     def read(node):
         return deltalake.DeltaTable(location, storage_options=storage(node)).to_pyarrow_table()
 
-    def append_and_read(index):
+    def create_and_append(index):
         node = cluster.nodes[index]
-        for number in range(index + 1, COMMITS, len(cluster.nodes)):
+        # Only one concurrent creation succeeds, as on Amazon S3. The other regions must then find
+        # the table at once.
+        with contextlib.suppress(deltalake.exceptions.DeltaError):
+            deltalake.DeltaTable.create(location, row(0).schema, storage_options=storage(node))
+        table_id = deltalake.DeltaTable(location, storage_options=storage(node)).metadata().id
+        for number in range(index, COMMITS - 1, len(cluster.nodes)):
             append(node, number)
             check(number in read(node)["number"].to_pylist(), f"{node.region} cannot read its commit {number}")
+        return table_id
 
-    append(home, 0)
-    # Delta Lake finds a table by listing it, and listings are local.
-    cluster.converge()
     with ThreadPoolExecutor(len(cluster.nodes)) as pool:
-        list(pool.map(append_and_read, range(len(cluster.nodes))))
-    cluster.converge()
+        table_ids = set(pool.map(create_and_append, range(len(cluster.nodes))))
+    check(len(table_ids) == 1, f"the regions created different tables: {table_ids}")
+    append(third, COMMITS - 1)
+    check_rows(third, read(third), COMMITS)
     with isolated(cluster, third):
         append(second, COMMITS)
         check_rows(third, read(third), COMMITS)
@@ -292,6 +318,7 @@ def restic(sandbox):
     command("restic", "init", *at(home))
     output = command("restic", "backup", "--json", source, *at(home))
     snapshot = json.loads(output.splitlines()[-1])["snapshot_id"]
+    # This wait sets up the hazard: the isolated region must have the index that the prune replaces.
     cluster.converge()
     with isolated(cluster, third):
         backup = sandbox.spawn("restic", "backup", source, *at(third))
@@ -299,7 +326,6 @@ def restic(sandbox):
         with contextlib.suppress(subprocess.TimeoutExpired):
             backup.wait(15)
     check(backup.wait(JOB_SECONDS) == 0, "the backup did not resume after the partition")
-    cluster.converge()
     command("restic", "check", "--read-data", *at(home))
     target = sandbox.directory / "restored"
     command("restic", "restore", "latest", "--target", target, *at(second))
@@ -340,7 +366,6 @@ def round_trips(sandbox):
     cluster = start(sandbox)
     for link in LINKS:
         wan(cluster, "set", *link, "--rtt", round(seconds * 1000), "--loss", 0)
-    cluster.converge()
     _, other, s3 = (node.s3_once for node in cluster.nodes)
     samples = {}
 

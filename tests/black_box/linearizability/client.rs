@@ -13,9 +13,6 @@ use crate::harness::{HttpResponse, Region, check, wait_until};
 
 /// The interval between bursts grows with the cluster, which keeps the request rate constant.
 const BURST_INTERVAL_PER_NODE_MICROS: usize = 250_000;
-/// After this much of a recovery, clients pause once they succeed, so that the remaining clients
-/// can also succeed on an overloaded machine.
-const RECOVERY_LOAD_MICROS: i64 = 5_000_000;
 const DEFAULT_TIMEOUT_MS: u64 = 5000;
 /// Request timeouts during faults. The short timeouts expire at arbitrary stages of a request.
 const TIMEOUTS_MS: [u64; 5] = [100, 1000, 1000, DEFAULT_TIMEOUT_MS, DEFAULT_TIMEOUT_MS];
@@ -48,7 +45,7 @@ pub(super) struct Client<'a> {
 
 impl Client<'_> {
     /// Sends requests until the run stops. The clients of a workload start their bursts at the same
-    /// time, so requests race even at a rate that an unoptimized build can sustain.
+    /// time, so requests race even at a rate that a small machine can sustain.
     pub(super) async fn send_bursts(&self) {
         let interval = BURST_INTERVAL_PER_NODE_MICROS * self.run.cluster.nodes().len();
         let phase = Dice::new(self.run.seed, self.workload.name).index(interval);
@@ -58,11 +55,7 @@ impl Client<'_> {
             sleep(self.dice.up_to(Duration::from_millis(50))).await;
             let key = self.workload.key(time / interval);
             let start = self.run.now();
-            let recovery = self.run.recovering_since.get();
-            if recovery.is_some_and(|since| self.last_success.get() > since + RECOVERY_LOAD_MICROS) {
-                continue;
-            }
-            if recovery.is_none() && self.dice.percent(30) {
+            if !self.run.is_recovering.get() && self.dice.percent(30) {
                 self.read(&key, None).await;
             } else if self.write_then_read(&key, &self.random_write(&key)).await {
                 self.last_success.set(start);
@@ -202,9 +195,10 @@ impl Client<'_> {
         headers: &[(&str, String)],
         value: Value,
     ) -> Result<HttpResponse, Failure> {
-        let timeout_ms = match self.run.recovering_since.get() {
-            Some(_) => DEFAULT_TIMEOUT_MS,
-            None => *self.dice.pick(&TIMEOUTS_MS),
+        let timeout_ms = if self.run.is_recovering.get() {
+            DEFAULT_TIMEOUT_MS
+        } else {
+            *self.dice.pick(&TIMEOUTS_MS)
         };
         let timeout_text = timeout_ms.to_string();
         let mut headers: Vec<_> = headers

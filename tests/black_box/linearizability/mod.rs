@@ -73,8 +73,8 @@ struct Run {
     started: Instant,
     last_write_id: Cell<u64>,
     is_stopped: Cell<bool>,
-    /// Time at which the last fault was repaired, or `None` during a round of faults.
-    recovering_since: Cell<Option<i64>>,
+    /// Whether all faults are repaired, so that every client must make progress.
+    is_recovering: Cell<bool>,
     events: RefCell<Vec<String>>,
     failures: RefCell<Vec<String>>,
 }
@@ -91,7 +91,7 @@ impl Run {
             started: Instant::now(),
             last_write_id: Cell::new(0),
             is_stopped: Cell::new(false),
-            recovering_since: Cell::new(None),
+            is_recovering: Cell::new(false),
             events: RefCell::default(),
             failures: RefCell::default(),
         }
@@ -158,7 +158,7 @@ impl Run {
             let injections = faults
                 .iter()
                 .map(|fault| Nemesis::new(self, *fault, &round).inject());
-            self.recovering_since.set(None);
+            self.is_recovering.set(false);
             let effects = join_all(injections).await;
             self.wait_for_progress(clients).await;
             if effects[0] > 0 {
@@ -171,7 +171,7 @@ impl Run {
     /// Waits until every client has completed a new write and a new read.
     async fn wait_for_progress(&self, clients: &[Client<'_>]) {
         let start = self.now();
-        self.recovering_since.set(Some(start));
+        self.is_recovering.set(true);
         for client in clients {
             let name = format!("{} on {}", client.workload.name, client.node.node());
             wait_until("every client makes progress", async || {

@@ -157,6 +157,7 @@ impl Archiver {
             clock: Arc::clone(&log.clock),
             entropy: Arc::clone(&backups.jobs.entropy),
             groups: Arc::clone(&log.groups),
+            levels: Arc::clone(&log.peers.levels),
         };
         writer.commit_and_delete_released().await?;
         Ok(Self {

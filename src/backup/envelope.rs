@@ -2,7 +2,7 @@
 //!
 //! | field | bytes | contents |
 //! |---|---|---|
-//! | format | 1 | [`FORMAT`] |
+//! | format | 1 | [`FORMAT`] or [`LEVEL_3_FORMAT`] |
 //! | key ID | 8 | Fingerprint of the key, or zeros without encryption |
 //! | salt | 16 | Random input from which the blob's key is derived |
 //! | payload | | A zstd frame, encrypted with AES-256-GCM if there is a key |
@@ -17,6 +17,9 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 const FORMAT: u8 = 2;
+/// Marks the manifest of a backup that may contain data of feature level 3, so that Atoll 1.0 rejects
+/// the whole backup (decision 0094). The layout is that of [`FORMAT`].
+pub(super) const LEVEL_3_FORMAT: u8 = 3;
 const HEADER_BYTES: usize = 1 + 8 + 16;
 const COMPRESSION_LEVEL: i32 = 1;
 /// Bounds the memory that a forged blob can make a node allocate.
@@ -33,10 +36,18 @@ pub(super) enum OpenError {
 }
 
 /// Seals and opens the blobs of one backup.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 pub(super) struct Envelope {
+    /// The format in which blobs are sealed.
+    pub(super) format: u8,
     key: Option<[u8; 32]>,
     key_id: [u8; 8],
+}
+
+impl Default for Envelope {
+    fn default() -> Self {
+        Self { format: FORMAT, key: None, key_id: [0; 8] }
+    }
 }
 
 impl Envelope {
@@ -45,6 +56,7 @@ impl Envelope {
         let mut key_id = [0; 8];
         key_id.copy_from_slice(&blake3::derive_key("atoll 2026 backup key id v1", secret)[..8]);
         Self {
+            format: FORMAT,
             key: Some(blake3::derive_key("atoll 2026 backup key v1", secret)),
             key_id,
         }
@@ -66,7 +78,7 @@ impl Envelope {
         SystemRandom::new()
             .fill(&mut salt)
             .expect("the operating system provides randomness");
-        output.extend([&[FORMAT][..], &self.key_id, &salt].concat());
+        output.extend([&[self.format][..], &self.key_id, &salt].concat());
         output
             .extend(zstd::bulk::compress(plain, COMPRESSION_LEVEL).expect("the compression level is valid"));
         let (header, payload) = output[start..].split_at_mut(HEADER_BYTES);
@@ -84,7 +96,7 @@ impl Envelope {
             .filter(|(content, sum)| **sum == checksum(address, content));
         let parts = intact.and_then(|(content, _)| content.split_at_checked(HEADER_BYTES));
         let (header, mut payload) = parts.ok_or(OpenError::Corrupt("checksum mismatch"))?;
-        if header[0] != FORMAT {
+        if !matches!(header[0], FORMAT | LEVEL_3_FORMAT) {
             return Err(OpenError::UnknownFormat(header[0]));
         }
         match &header[1..9] {

@@ -9,12 +9,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::batch::{self, BatchWriter};
 use crate::backup::claim::Claim;
+use crate::backup::envelope::LEVEL_3_FORMAT;
 use crate::backup::error::BackupError;
 use crate::backup::repair::intact;
 use crate::backup::replace::Version;
@@ -22,6 +24,7 @@ use crate::backup::target::Target;
 use crate::model::backup::{Batch, BatchId, Timeline};
 use crate::model::backup_state::{BackupState, Damage};
 use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::feed::Cursor;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::hlc::{Hlc, WallTime};
@@ -31,6 +34,7 @@ use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementId;
 use crate::ports::clock::{Clock as _, ClusterClock, format_wall_time};
 use crate::ports::entropy::Entropy;
+use crate::topology::feature_levels::FeatureLevels;
 use crate::topology::group_table::GroupTable;
 
 pub(super) const ROOT: &str = "manifest";
@@ -313,6 +317,7 @@ pub(super) struct ManifestWriter {
     pub(super) clock: Arc<ClusterClock>,
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) groups: Arc<GroupTable>,
+    pub(super) levels: Arc<FeatureLevels>,
 }
 
 impl ManifestWriter {
@@ -377,20 +382,27 @@ impl ManifestWriter {
             self.unfinished.remove(&newest.id);
         }
         (self.manifest.header.revision, self.is_new) = (self.new_id(), false);
-        let Manifest {
-            header,
-            batches,
-            pages,
-            state,
-        } = &self.manifest;
-        let root = self
-            .target
-            .encode(ROOT, &(header, pages, &batches[pages.len() * PAGE_BATCHES..]));
+        let root = self.encode_root([&old_root, &old_copy]);
         self.target.replace(ROOT, &old_root, root.clone()).await?;
         self.target.replace(ROOT_COPY, &old_copy, root).await?;
         self.target
-            .replace(STATE, &old_state, self.target.encode(STATE, state))
+            .replace(STATE, &old_state, self.target.encode(STATE, &self.manifest.state))
             .await
+    }
+
+    /// Encodes the root in a format that only releases that can read all batches accept. The format
+    /// of the `stored` roots is never lowered, although a disk rollback can lower the feature level.
+    fn encode_root(&self, stored: [&Version; 2]) -> Bytes {
+        let mut target = self.target.clone();
+        let was_raised = stored.iter().any(|root| {
+            root.format() == Some(LEVEL_3_FORMAT) && target.decode_version::<Root>(ROOT, root).is_ok()
+        });
+        // Commits of a required level can arrive before this node activates that level.
+        if was_raised || self.levels.state().required >= FeatureLevel::V3 {
+            target.envelope.format = LEVEL_3_FORMAT;
+        }
+        let Manifest { header, batches, pages, .. } = &self.manifest;
+        target.encode(ROOT, &(header, pages, &batches[pages.len() * PAGE_BATCHES..]))
     }
 
     /// Proves the ownership. Returns `false` if it was interrupted since the backup was opened.

@@ -23,6 +23,11 @@ impl Version {
     pub(super) fn exists(&self) -> bool {
         self.bytes.is_some()
     }
+
+    /// Returns the envelope format, without verifying the checksum.
+    pub(super) fn format(&self) -> Option<u8> {
+        self.bytes.as_ref()?.first().copied()
+    }
 }
 
 impl Target {

@@ -23,7 +23,7 @@ use crate::model::session::Consistency;
 use crate::node::NodePorts;
 use crate::node::placed_features_test::with_auth_key;
 use crate::node::test_cluster::objects::{content, destination, key, photos, version_of};
-use crate::node::test_cluster::{ClusterBuilder, ClusterNode, until};
+use crate::node::test_cluster::{ClusterBuilder, ClusterNode, TestCluster, until};
 use crate::ports::cold::ColdTier;
 use crate::storage::MemoryCold;
 
@@ -453,4 +453,20 @@ async fn prune_does_not_rely_on_an_unread_snapshot() {
     .await;
     assert_eq!(run(node, "restore?namespace=shop&into=copy").await["written"], 1);
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn manifest_format_follows_the_feature_level() {
+    for (supported_level, format) in [(FeatureLevel::COMMIT_CHECKSUMS, 2), (FeatureLevel::V3, 3)] {
+        let target = tempdir().unwrap();
+        let builder = TestCluster::single_node().tables(&table(&target, WRITER));
+        let cluster = builder.ports(move |_, ports| NodePorts { supported_level, ..ports }).start().await;
+        until(async || cluster[0].handles().peers.levels.active() == supported_level).await;
+        run(&cluster[0], "create").await;
+        run(&cluster[0], "verify").await;
+        cluster.stop().await;
+        for file in [ROOT, "manifest.copy"] {
+            assert_eq!(fs::read(target.path().join(file)).unwrap()[0], format, "{file}");
+        }
+    }
 }

@@ -381,6 +381,9 @@ def routing(sandbox):
     console.click("Resume routing")
     expect(console.page.get_by_role("button", name="Drain clients")).to_have_count(3)
     card = console.page.locator(f"div[data-key={REGIONS[0]}]")
+    with console.page.expect_response("**/v1/cluster/homes/resume") as resumed:
+        console.submit("Resume homes", card, confirmation=REGIONS[0])
+    check(resumed.value.status == 204, "resuming the homes failed")
     console.submit("Demote", card)
     console.shows("Does not take over automatically", card)
     console.submit("Edit forwarding", card, primary=REGIONS[1], takeover_after_ms="30000")

@@ -176,6 +176,13 @@ function regionCard(
       button(isSecondary ? "Edit forwarding" : "Demote", () =>
         demote(region, primary, takeover_after_ms),
       ),
+    ["active", "leaving"].includes(state) &&
+      dangerButton(
+        "Resume homes",
+        region,
+        "After a restart, the region serves strong requests without waiting for unreachable nodes and regions. If a disk was restored or lost data, a lock can be granted twice.",
+        () => post("cluster/homes/resume", { target: region }),
+      ),
     state === "active" &&
       dangerButton(
         "Decommission",

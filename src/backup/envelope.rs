@@ -46,7 +46,11 @@ pub(super) struct Envelope {
 
 impl Default for Envelope {
     fn default() -> Self {
-        Self { format: FORMAT, key: None, key_id: [0; 8] }
+        Self {
+            format: FORMAT,
+            key: None,
+            key_id: [0; 8],
+        }
     }
 }
 

@@ -401,7 +401,12 @@ impl ManifestWriter {
         if was_raised || self.levels.state().required >= FeatureLevel::V3 {
             target.envelope.format = LEVEL_3_FORMAT;
         }
-        let Manifest { header, batches, pages, .. } = &self.manifest;
+        let Manifest {
+            header,
+            batches,
+            pages,
+            ..
+        } = &self.manifest;
         target.encode(ROOT, &(header, pages, &batches[pages.len() * PAGE_BATCHES..]))
     }
 

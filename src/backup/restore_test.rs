@@ -460,7 +460,13 @@ async fn manifest_format_follows_the_feature_level() {
     for (supported_level, format) in [(FeatureLevel::COMMIT_CHECKSUMS, 2), (FeatureLevel::V3, 3)] {
         let target = tempdir().unwrap();
         let builder = TestCluster::single_node().tables(&table(&target, WRITER));
-        let cluster = builder.ports(move |_, ports| NodePorts { supported_level, ..ports }).start().await;
+        let cluster = builder
+            .ports(move |_, ports| NodePorts {
+                supported_level,
+                ..ports
+            })
+            .start()
+            .await;
         until(async || cluster[0].handles().peers.levels.active() == supported_level).await;
         run(&cluster[0], "create").await;
         run(&cluster[0], "verify").await;

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::execution::{Execute, POLL_INTERVAL, Subrequests};
+use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::settings_store::{SettingsStore, StoredRecord, binary_write, store_settings};
 use crate::model::errors::RegionError;
 use crate::model::ids::RegionId;
@@ -31,6 +33,9 @@ use crate::wire::requests::{PeerRequest, decode_response};
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a region that could not vote receives the proposal again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum wait for the votes of other regions after a restart. Below [`NODE_TIMEOUT`], so that a
+/// region that has just failed does not prevent the vote.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that a node spends on one vote.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -61,6 +66,7 @@ pub(crate) struct Agreement {
     pub(crate) local_replica: Arc<LocalReplica>,
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) settings_store: Arc<SettingsStore>,
+    pub(crate) global_quorum: Arc<GlobalQuorum>,
 }
 
 impl Agreement {
@@ -220,6 +226,38 @@ impl Agreement {
         voted.map_err(|_| RegionError::unavailable("this region could not store its vote: try again"))?
     }
 
+    /// Fetches the votes of other regions once per incarnation, because they replace any vote that
+    /// this region has lost in a rollback (decision 0106). Returns whether this region may vote.
+    ///
+    /// Until the incarnation is verified, every voter must respond.
+    async fn recover_votes(&self, subject: &str) -> bool {
+        let replica = &self.local_replica;
+        if replica.is_missing_local_changes(SYSTEM_PARTITION) {
+            return false;
+        }
+        let incarnation = replica.replica_for(SYSTEM_PARTITION).incarnation;
+        // Evicting a region that blocks the verification needs a vote on the region list.
+        let is_exempt = matches!(subject, agreement::REGIONS | agreement::REGIONS_FORCED);
+        if is_exempt || replica.continuity.has_recovered_votes(incarnation) {
+            return true;
+        }
+        let needs_all = replica.unverified_incarnation(SYSTEM_PARTITION).is_some();
+        let mut waits = Vec::new();
+        for peer in self.peers.voters() {
+            if needs_all || !self.peers.connections(&peer.region()).is_empty() {
+                waits.push(self.global_quorum.catch_up_with_peer(peer, SYSTEM_PARTITION));
+            }
+        }
+        let is_complete = tokio::time::timeout(RECOVERY_TIMEOUT, join_all(waits))
+            .await
+            .is_ok();
+        if needs_all && !is_complete {
+            return false;
+        }
+        replica.continuity.mark_votes_recovered(incarnation);
+        true
+    }
+
     async fn try_vote(
         &self,
         subject: &str,
@@ -228,7 +266,7 @@ impl Agreement {
     ) -> Result<Vote, RegionError> {
         let (local, store) = (self.identity.region, &self.settings_store);
         store.catch_up().await?;
-        if self.local_replica.is_missing_local_changes(SYSTEM_PARTITION) {
+        if !self.recover_votes(subject).await {
             return Err(RegionError::unavailable(
                 "this region is recovering its earlier votes from other regions: try again",
             ));

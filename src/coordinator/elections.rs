@@ -154,7 +154,8 @@ impl Elections {
         let outcome = deciding.await.map_err(|error| {
             RegionError::unavailable(format!(
                 "{error}: nothing was changed; try again when a majority of regions is reachable, \
-                 or evict a region that is permanently lost"
+                 or evict a region that is permanently lost. A region that has restarted may be waiting \
+                 for the unreachable regions: see `atoll region resume-homes --help`"
             ))
         })?;
         match outcome {

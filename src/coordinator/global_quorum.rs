@@ -163,6 +163,15 @@ impl GlobalQuorum {
         join_all(waits).await;
     }
 
+    /// Waits until this node has applied every change to `partition` that `peer` applied before the
+    /// call. The caller must apply a timeout.
+    pub(super) async fn catch_up_with_peer(&self, peer: &PeerRegion, partition: PartitionId) {
+        let mut vectors = query_region_vectors(peer, vec![partition], vec![partition]).await;
+        let vector = vectors.remove(&partition).unwrap_or_default();
+        self.catch_up(partition, &BTreeMap::from([(peer.region(), vector)]))
+            .await;
+    }
+
     /// Collects version vectors from enough peers to form a majority together with this region.
     async fn query_majority(
         &self,

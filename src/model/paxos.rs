@@ -66,7 +66,8 @@ impl Acceptor {
     ///
     /// `replicated` holds the states of other regions as far as they have been replicated here. A
     /// promise also reports their accepted values, which is always safe. A region that joined after
-    /// a value was chosen therefore still reports that value.
+    /// a value was chosen therefore still reports that value. Their promises are honored too, because
+    /// this region may have made the same promises before a rollback.
     pub fn vote(&mut self, proposal: &Proposal, replicated: &[Self]) -> Vote {
         let (instance, ballot) = (proposal.instance, proposal.ballot);
         if instance < self.instance {
@@ -80,6 +81,11 @@ impl Acceptor {
         }
         if ballot < self.promised || (ballot == self.promised && proposal.value.is_none()) {
             return Vote::Outranked(self.promised);
+        }
+        let others = replicated.iter().filter(|state| state.instance == instance);
+        let promised = others.map(|state| state.promised).max().unwrap_or_default();
+        if ballot < promised {
+            return Vote::Outranked(promised);
         }
         if let Some(value) = &proposal.value {
             (self.promised, self.accepted) = (ballot, Some((ballot, value.clone())));
@@ -138,6 +144,20 @@ mod tests {
         let vote = |ballot| Acceptor::default().vote(&proposal(1, ballot, None), std::slice::from_ref(&old));
         assert_eq!(vote(4), Vote::Outranked(Ballot(5)));
         assert_eq!(vote(6), Vote::Granted(Some((Ballot(5), "a".into()))));
+    }
+
+    #[test]
+    fn rolled_back_region_honors_a_replicated_promise() {
+        let mut other = Acceptor::default();
+        other.vote(&proposal(1, 5, None), &[]);
+        let replicated = [other];
+        for (proposal, expected) in [
+            (proposal(1, 4, Some("a")), Vote::Outranked(Ballot(5))),
+            (proposal(1, 5, None), Vote::Granted(None)),
+            (proposal(2, 4, Some("a")), Vote::Granted(None)),
+        ] {
+            assert_eq!(Acceptor::default().vote(&proposal, &replicated), expected);
+        }
     }
 
     #[test]

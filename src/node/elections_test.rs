@@ -1,8 +1,11 @@
 //! Tests the creation of namespaces and buckets by a majority of regions.
 
+use std::sync::Arc;
+
 use futures_util::future::join_all;
 
 use crate::node::test_cluster::{ClusterNode, TestCluster, until};
+use crate::topology::continuity::Continuity;
 
 async fn three_regions(eu_nodes: usize) -> TestCluster {
     let builder = TestCluster::builder().region("ap", 1);
@@ -72,4 +75,72 @@ async fn removed_home_is_assigned_again_without_the_earlier_arbiter() {
     us.write("PUT /v1/data/shop", r#"{"home_region":"eu"}"#).await;
     assert_eq!(home_of(us, "shop").as_deref(), Some("eu"));
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn region_that_lost_its_vote_does_not_elect_a_second_home() {
+    let builder = TestCluster::builder()
+        .region("ap", 1)
+        .region("eu", 1)
+        .region("us", 1);
+    let builder = builder.ports(|name, mut ports| {
+        let is_restart = !ports.is_replica_id_confirmed;
+        if name == "eu-1" && is_restart {
+            ports.continuity = Arc::new(Continuity::torn_log());
+        }
+        ports
+    });
+    let mut cluster = builder.start().await;
+    cluster.assert_writes_replicate("connected").await;
+    cluster.stop_node("us-1").await;
+    let before_vote = cluster.disk("eu-1").snapshot();
+    cluster
+        .node("ap-1")
+        .write("PUT /v1/data/shop", r#"{"home_region":"ap"}"#)
+        .await;
+    cluster.stop_node("ap-1").await;
+    cluster.stop_node("eu-1").await;
+    cluster.replace_disk("eu-1", before_vote);
+    cluster.start_nodes(&["eu-1", "us-1"]).await;
+    cluster.assert_writes_replicate("restarted").await;
+
+    let us = cluster.node("us-1");
+    let timeout = [("atoll-timeout-ms", "5000")];
+    let second = us
+        .request("PUT /v1/data/shop", &timeout, r#"{"home_region":"us"}"#)
+        .await;
+    assert!(second.status.is_server_error(), "{second:?}");
+    assert_eq!(home_of(us, "shop"), None);
+
+    cluster.start_nodes(&["ap-1"]).await;
+    until(async || home_of(cluster.node("us-1"), "shop").as_deref() == Some("ap")).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn restarted_region_votes_while_a_region_or_a_node_is_down() {
+    for (eu_nodes, stopped, restarted) in [
+        (1, &["ap-1", "eu-1"][..], &["eu-1"][..]),
+        (3, &["eu-1", "eu-2", "eu-3"][..], &["eu-1", "eu-2"][..]),
+    ] {
+        // In both clusters, every majority includes the restarted region.
+        let mut builder = TestCluster::builder().region("eu", eu_nodes).region("us", 1);
+        if stopped.contains(&"ap-1") {
+            builder = builder.region("ap", 1);
+        }
+        let mut cluster = builder.start().await;
+        cluster.assert_writes_replicate("connected").await;
+        for name in stopped {
+            cluster.stop_node(name).await;
+        }
+        cluster.start_nodes(restarted).await;
+        cluster.assert_writes_replicate("restarted").await;
+        cluster
+            .node("us-1")
+            .request_ok("PUT /v1/data/shop", r#"{"home_region":"us"}"#)
+            .await;
+        cluster.stop().await;
+    }
 }

@@ -16,6 +16,8 @@ pub struct Continuity {
     has_torn_log: bool,
     /// The incarnation in which each partition was found to have all earlier writes.
     verified: RwLock<BTreeMap<PartitionId, Incarnation>>,
+    /// The incarnation in which this node last fetched the votes of other regions.
+    votes_recovered_in: RwLock<Option<Incarnation>>,
 }
 
 impl Continuity {
@@ -55,6 +57,14 @@ impl Continuity {
 
     pub(crate) fn mark_verified(&self, partition: PartitionId, incarnation: Incarnation) {
         self.verified.write().insert(partition, incarnation);
+    }
+
+    pub(crate) fn has_recovered_votes(&self, incarnation: Incarnation) -> bool {
+        *self.votes_recovered_in.read() == Some(incarnation)
+    }
+
+    pub(crate) fn mark_votes_recovered(&self, incarnation: Incarnation) {
+        *self.votes_recovered_in.write() = Some(incarnation);
     }
 
     pub(crate) fn verified(&self) -> BTreeMap<PartitionId, Incarnation> {

@@ -198,7 +198,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, groups, partitions, namespaces, homes},
         leader_writes, admitter, writer, settings_store);
     let agreement = component!(Agreement:
-        node.{identity, entropy, peers, local_replica}, admitter, settings_store);
+        node.{identity, entropy, peers, local_replica}, admitter, settings_store, global_quorum);
     let elections = component!(Elections:
         node.{identity, clock, peers, partitions, namespaces}, regions, settings_store, agreement);
     let bindings = component!(Bindings:

@@ -56,7 +56,7 @@ pub(crate) struct Elections {
 
 impl Elections {
     /// Returns the only region that may assign a home region to a namespace that has none. That is
-    /// this region, unless another region was elected first.
+    /// this region, unless another region was elected first or has become the home in the meantime.
     pub(super) async fn elect_arbiter(
         &self,
         namespace: &Namespace,
@@ -71,6 +71,11 @@ impl Elections {
         // The versions of different generations are unrelated.
         let namespace = &self.namespaces.settings_name(namespace);
         let version = self.namespaces.home_version(namespace);
+        // An election for the version that assigned a home would supersede the election that other
+        // nodes are still completing.
+        if let Some(home) = self.namespaces.read(namespace, |config| config.home_region) {
+            return Ok(home);
+        }
         let mut subject = agreement::home_subject(namespace);
         let list = Arc::clone(self.peers.list());
         let joined = |region| list.entry(&region).map(|entry| entry.joined);
@@ -172,4 +177,23 @@ fn outdated_error() -> RegionError {
         "this region has not received the namespace's latest configuration: nothing was changed; \
          try again",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use crate::model::ids::Namespace;
+    use crate::node::test_cluster::TestCluster;
+
+    #[tokio::test(start_paused = true)]
+    async fn no_election_starts_once_a_home_has_arrived() {
+        let node = TestCluster::single_node().region("eu", 1).start_isolated().await;
+        node.request_ok("PUT /v1/data/shop", r#"{"home_region": "us", "force": true}"#).await;
+        let executor = &node.coordinator().executor;
+        let namespace: Namespace = "shop".parse().unwrap();
+        let elections = &executor.settings.elections;
+        let arbiter = elections.elect_arbiter(&namespace, &**executor, Instant::now()).await;
+        assert_eq!(arbiter.unwrap().as_str(), "us");
+    }
 }

@@ -15,7 +15,7 @@ use crate::model::ids::{Key, Namespace};
 use crate::model::record::{RecordId, RecordType};
 use crate::model::rows::chunks_of;
 use crate::node::test_cluster::objects::content;
-use crate::node::test_cluster::{ClusterNode, TestCluster, until};
+use crate::node::test_cluster::{ClusterNode, TestCluster, check, until, wait_until};
 use crate::ports::clock::Clock as _;
 use crate::ports::store::Family;
 use crate::wire::keys::names::NameKey;
@@ -313,15 +313,20 @@ async fn latest_of_concurrent_drops_wins() {
     cluster.stop().await;
 }
 
-/// Returns the number of client rows in a node's store, including tombstones and drop markers.
-fn stored_rows(node: &ClusterNode) -> usize {
-    let (store, mut count) = (&node.handles().database.store, 0);
-    let mut visit = |key: &[u8], _: &[u8]| {
-        count += usize::from(!RowKey::decode(key).unwrap().row.record.namespace.is_system());
+/// Returns a description of each client row in a node's store, including tombstones and drop markers.
+fn stored_rows(node: &ClusterNode) -> Vec<String> {
+    let store = &node.handles().database.store;
+    let mut rows = Vec::new();
+    let mut visit = |key: &[u8], value: &[u8]| {
+        let id = RowKey::decode(key).unwrap().row;
+        if !id.record.namespace.is_system() {
+            let row = values::decode_row(id.record.record_type, value).unwrap();
+            rows.push(format!("{id:?}: {row:?}"));
+        }
         ControlFlow::Continue(())
     };
     store.scan(Family::Rows, &[], &[u8::MAX], &mut visit).unwrap();
-    count
+    rows
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -359,7 +364,13 @@ async fn dropped_and_expired_records_leave_no_rows_in_any_region() {
     }
 
     us.set_partitioned("eu", false).await;
-    until(async || cluster.nodes().iter().all(|node| stored_rows(node) == 2)).await;
+    wait_until("only the concurrent writes remain", async || {
+        cluster.nodes().iter().try_for_each(|node| {
+            let rows = stored_rows(node);
+            check(rows.len() == 2, format!("{} has {rows:?}", node.id))
+        })
+    })
+    .await;
     cluster.converge().await;
     for node in cluster.nodes() {
         assert_eq!(read(node, "/shop/sets/k").await["members"], json!(["5"]));

@@ -4,8 +4,8 @@
 //! that frontier. An acquire therefore only has to wait for the partition of its key.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
@@ -32,14 +32,9 @@ use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
 
-/// Time for a new cluster to activate its feature level after its nodes have connected.
-const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// State that the barriers of one node share.
 #[derive(Default)]
 pub(crate) struct BarrierState {
-    /// Time at which this node received its first conditional write.
-    first_used_at: OnceLock<Instant>,
     started_captures: AtomicU64,
     /// The number of the last successful capture, and its result. Locked during a capture.
     last_capture: Mutex<(u64, Arc<Frontier>)>,
@@ -115,19 +110,15 @@ impl Barriers {
         })
     }
 
-    /// Returns whether the feature level supports barriers. A node's first conditional writes wait
-    /// briefly if the level is about to become active.
+    /// Returns whether the feature level supports barriers. Waits if a new node is about to activate
+    /// its level.
     pub(crate) async fn is_enabled(&self, timeout: Duration) -> bool {
         let levels = &self.peers.levels;
-        let first_used_at = *self.barrier_state.first_used_at.get_or_init(Instant::now);
-        while levels.active() < FeatureLevel::V3 {
-            let is_activating = levels.is_new_cluster() || levels.state().is_finalizing();
-            if !is_activating || first_used_at.elapsed() >= ACTIVATION_TIMEOUT.min(timeout / 2) {
-                return false;
-            }
+        let deadline = Instant::now() + timeout;
+        while levels.expects_activation() && Instant::now() < deadline {
             sleep(SHIPMENT_TIMEOUT).await;
         }
-        true
+        levels.active() >= FeatureLevel::V3
     }
 
     async fn release(

@@ -186,6 +186,19 @@ impl Guarantees {
         Ok(None)
     }
 
+    /// Extends the initial resync until a new node has the cluster's feature level. A write at the
+    /// initial level would replicate without its outcome, so another region could apply it again.
+    fn pending_activation(&self) -> Option<ResyncPending> {
+        self.regions
+            .peers
+            .levels
+            .expects_activation()
+            .then(|| ResyncPending {
+                fallback: None,
+                reason: "this node is new and is activating the cluster's feature level".to_owned(),
+            })
+    }
+
     /// Waits for the resync of the request's partitions, or returns a region that can serve the
     /// request instead.
     ///
@@ -204,7 +217,11 @@ impl Guarantees {
             // Check on every iteration, because a new node may learn that its region is not a
             // member while the request is waiting.
             self.regions.check_has_joined(execution.request)?;
-            let Some(ResyncPending { fallback, reason }) = self.replicas.pending_resync(scope) else {
+            let pending = self
+                .replicas
+                .pending_resync(scope)
+                .or_else(|| self.pending_activation());
+            let Some(ResyncPending { fallback, reason }) = pending else {
                 return Ok(None);
             };
             let request = execution.request;

@@ -189,11 +189,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn no_election_starts_once_a_home_has_arrived() {
         let node = TestCluster::single_node().region("eu", 1).start_isolated().await;
-        node.request_ok("PUT /v1/data/shop", r#"{"home_region": "us", "force": true}"#).await;
+        node.request_ok("PUT /v1/data/shop", r#"{"home_region": "us", "force": true}"#)
+            .await;
         let executor = &node.coordinator().executor;
         let namespace: Namespace = "shop".parse().unwrap();
         let elections = &executor.settings.elections;
-        let arbiter = elections.elect_arbiter(&namespace, &**executor, Instant::now()).await;
+        let arbiter = elections
+            .elect_arbiter(&namespace, &**executor, Instant::now())
+            .await;
         assert_eq!(arbiter.unwrap().as_str(), "us");
     }
 }

@@ -31,6 +31,12 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Maximum wait for one node's report. Allows for a round trip and a slow fsync.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Interval between attempts while requests wait for a new node's level.
+const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum time for which a new member delays requests. The level may never rise, because a node has
+/// failed or an upgrade has not been finalized.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// One node as observed by this node.
 #[derive(Debug)]
 pub(crate) struct NodeLevel {
@@ -236,6 +242,7 @@ impl Upgrades {
         supervisor.spawn_worker(Spec::new("upgrade"), schedule, move || Finalizer {
             changes: self.levels.subscribe(),
             upgrades: Arc::clone(&self),
+            joined_at: None,
         });
     }
 }
@@ -243,14 +250,35 @@ impl Upgrades {
 struct Finalizer {
     upgrades: Arc<Upgrades>,
     changes: Subscription,
+    /// Time at which a new node first had a recorded region list.
+    joined_at: Option<Instant>,
+}
+
+impl Finalizer {
+    /// Returns whether requests should keep waiting for the level of a new node.
+    fn is_activation_likely(&mut self) -> bool {
+        let levels = &self.upgrades.levels;
+        if !levels.expects_activation() || levels.has_outdated_peer() {
+            return false;
+        }
+        self.upgrades.region_table.peers.list().is_provisional()
+            || self.joined_at.get_or_insert_with(Instant::now).elapsed() < ACTIVATION_TIMEOUT
+    }
 }
 
 impl Worker for Finalizer {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        if self.is_activation_likely() {
+            self.upgrades.membership.record_first_list();
+        } else {
+            self.upgrades.levels.set_expects_activation(false);
+        }
         let failed = |error: LevelError| external(error_chain(&error));
         let is_done = self.upgrades.initialize().await.map_err(failed)?
             && self.upgrades.activate().await.map_err(failed)?;
-        Ok(if is_done {
+        Ok(if self.upgrades.levels.expects_activation() {
+            Next::After(ACTIVATION_POLL_INTERVAL)
+        } else if is_done {
             Next::After(IDLE_INTERVAL)
         } else {
             Next::Scheduled

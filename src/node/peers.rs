@@ -80,6 +80,10 @@ pub(super) async fn load_regions(
         clock: Arc::clone(clock),
         database: ports.database(),
     };
+    let is_new = stored.is_none() || list.is_provisional();
+    if is_new && !parts.is_placement && !parts.start_empty {
+        parts.levels.set_expects_activation(true);
+    }
     let table = RegionTable::new(list, parts);
     if stored.is_none() && can_serve {
         table.on_first_list();

@@ -101,6 +101,37 @@ async fn new_cluster_finalizes_itself() {
     until(async || mixed.is_at(NEW)).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_write_of_a_new_cluster_replicates_its_outcome() {
+    let builder = TestCluster::builder().region("eu", 1).region("us", 1);
+    // A new incarnation would also need the identity lock.
+    let builder = builder.ports(|_, ports| NodePorts {
+        is_replica_id_confirmed: true,
+        ..ports
+    });
+    let mut cluster = builder.prepare();
+    cluster.start_new_nodes(&["eu-1"]).await;
+    // Holding this lock keeps the cluster at the initial level.
+    let lock = cluster[0].handles().peers.levels.lock_identity().await;
+    cluster.start_new_nodes(&["us-1"]).await;
+    let target = "POST /v1/data/shop/counters/n";
+    let headers = [("idempotency-key", "first"), ("atoll-timeout-ms", "200")];
+    let body = r#"{"add": 7}"#;
+    wait_until("the write waits for the feature level", async || {
+        let response = cluster[0].request(target, &headers, body).await.expect(503);
+        let problem = response.json().to_string();
+        check(problem.contains("feature level"), &problem)
+    })
+    .await;
+    drop(lock);
+    for node in cluster.nodes() {
+        let response = node.api(target, &headers, body).await.expect(200);
+        assert_eq!(response.json()["value"], 7);
+        cluster.converge().await;
+    }
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn finalization_is_rejected_while_a_node_is_outdated_or_unreachable() {
     let mut mixed = MixedCluster::start(&["eu-1"]).await;

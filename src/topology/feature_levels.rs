@@ -44,6 +44,7 @@ pub struct FeatureLevels {
     /// The release that each admitted peer announced in its last handshake.
     releases: Mutex<BTreeMap<PeerNode, Release>>,
     is_new_cluster: AtomicBool,
+    expects_activation: AtomicBool,
     identity_lock: Arc<tokio::sync::Mutex<()>>,
     changed: Signal,
 }
@@ -55,6 +56,7 @@ impl FeatureLevels {
             state: Mutex::new(state),
             releases: Mutex::default(),
             is_new_cluster: AtomicBool::new(false),
+            expects_activation: AtomicBool::new(false),
             identity_lock: Arc::default(),
             changed: Signal::default(),
         }
@@ -134,6 +136,24 @@ impl FeatureLevels {
     pub(crate) fn set_new_cluster(&self, is_new: bool) {
         self.is_new_cluster.store(is_new, Ordering::Release);
         self.changed.notify();
+    }
+
+    /// Returns whether this node has a new data directory and is about to activate its highest level.
+    /// Requests wait meanwhile, because the initial level has weaker guarantees.
+    pub(crate) fn expects_activation(&self) -> bool {
+        self.expects_activation.load(Ordering::Acquire) && self.active() < self.supported
+    }
+
+    pub(crate) fn set_expects_activation(&self, is_expected: bool) {
+        self.expects_activation.store(is_expected, Ordering::Release);
+    }
+
+    /// Returns whether any peer has announced a lower supported level than this node's.
+    pub(crate) fn has_outdated_peer(&self) -> bool {
+        let releases = self.releases.lock();
+        releases
+            .values()
+            .any(|release| release.supported < self.supported)
     }
 
     /// Subscribes to changes of the state and of [`Self::is_new_cluster`].

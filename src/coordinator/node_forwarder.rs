@@ -13,7 +13,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::{Execution, POLL_INTERVAL};
 use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::replicas::Replicas;
-use crate::coordinator::response::{Response, decode_call_response, no_response_error};
+use crate::coordinator::response::{Response, no_response_error, peer_request};
 use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
@@ -25,7 +25,6 @@ use crate::peers::CallError;
 use crate::region::{CallKind, FailedAttempts, RaftHandles};
 use crate::telemetry::tracer::{Tracer, WriteTrace};
 use crate::topology::identity::NodeIdentity;
-use crate::wire::requests::PeerRequest;
 
 /// Sends a request to a partition's leader or to another replica.
 pub(crate) struct NodeForwarder {
@@ -77,12 +76,12 @@ impl NodeForwarder {
             CallKind::AnyReplica => None,
         };
         request.trace = call.map(|(_, call, _)| call).or(request.trace);
-        let request = PeerRequest::Execute(Box::new(request)).encode();
-        let result = raft.router.call(node, hop, request, execution.remaining()).await;
+        let request = peer_request(request, self.global_quorum.peers.levels.active());
+        let result = raft.router.call(node, hop, request.encode(), execution.remaining()).await;
         if let Some((hop, call, partition)) = call {
             tracer.on_forwarded(&hop, call, node, partition);
         }
-        let mut response: Response = decode_call_response(&result?)?;
+        let mut response = Response::decode(&request, &result?)?;
         if let Ok(result) = &mut response.result {
             result.session.merge(&execution.request.session);
         }

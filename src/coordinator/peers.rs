@@ -130,7 +130,7 @@ impl PeerHandler {
     }
 
     /// Executes a forwarded request and returns the encoded response.
-    async fn execute(&self, from: PeerNode, request: &mut Request) -> Bytes {
+    async fn execute(&self, from: PeerNode, request: &mut Request, encode: fn(&Response) -> Bytes) -> Bytes {
         let is_same_region = from.region == self.identity.region;
         request.origin = if is_same_region {
             Origin {
@@ -146,7 +146,7 @@ impl PeerHandler {
         let max_timeout = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX);
         request.timeout = request.timeout.min(max_timeout);
         let request = &*request;
-        let reject = |error| encode_response(&self.rejection_response(request, error));
+        let reject = |error| encode(&self.rejection_response(request, error));
         if !is_same_region && !is_client_request(request) {
             let verb = if request.is_read() { "read" } else { "write to" };
             let reason = format!(
@@ -169,7 +169,7 @@ impl PeerHandler {
             }
             Err(error) => return reject(error),
         };
-        let response = encode_response(&self.executor.execute(request, &admission).await);
+        let response = encode(&self.executor.execute(request, &admission).await);
         // Write responses are small and must not be rejected after the write has run.
         if !request.is_read() || response.len() <= limits::SMALL_RESPONSE_BYTES_MAX {
             return response;
@@ -195,7 +195,8 @@ impl PeerRequestHandler for PeerHandler {
 
     async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError> {
         Ok(match self.decode_and_count(&from, request)? {
-            PeerRequest::Execute(mut request) => self.execute(from, &mut request).await,
+            PeerRequest::Execute(mut request) => self.execute(from, &mut request, encode_response::<Response>).await,
+PeerRequest::Read(mut request) => self.execute(from, &mut request, Response::encode_with_footprint).await,
             PeerRequest::ExecuteIn(placement, request) => {
                 encode_response(&Box::pin(self.execute_in(from, placement, request)).await)
             }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::admission::pools::Queue;
 use crate::coordinator::execution::{Subrequests, barrier};
-use crate::coordinator::response::{Response, decode_call_response, no_response_error};
+use crate::coordinator::response::{Response, decode_call_response, no_response_error, peer_request};
 use crate::model::access::{Principal, Resource};
 use crate::model::decider::Decider;
 use crate::model::errors::RegionError;
@@ -19,7 +19,7 @@ use crate::model::partitioning::partition_of;
 use crate::model::policy::AccessRequest;
 use crate::model::region_list::RegionListError;
 use crate::model::request::Request;
-use crate::peers::query;
+use crate::peers::{CallError, query};
 use crate::ports::link::Connection;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::peer_regions::PeerRegions;
@@ -70,10 +70,11 @@ impl RegionRoute {
         timeout: Duration,
     ) -> Result<T, RegionError> {
         let result = query::send_request(connection, request.encode(), timeout).await;
-        let error = match result.and_then(|response| decode_call_response(&response)) {
-            Ok(response) => return Ok(response),
-            Err(error) => error,
-        };
+result.and_then(|response| decode_call_response(&response)).map_err(|error| self.call_error(request, &error))
+}
+
+/// Converts the failure of a call into an error for the client.
+fn call_error(&self, request: &PeerRequest, error: &CallError) -> RegionError {
         let is_change = matches!(request, PeerRequest::Execute(request) | PeerRequest::ExecuteIn(_, request) if !request.is_read());
         let outcome_unknown = is_change && error.may_have_run;
         let outcome = if outcome_unknown {
@@ -85,7 +86,7 @@ impl RegionRoute {
             region, description, ..
         } = self;
         let reason = format!("{region}, {description}, did not respond ({error}): {outcome}");
-        Err(no_response_error(reason, error.is_timeout, outcome_unknown))
+        no_response_error(reason, error.is_timeout, outcome_unknown)
     }
 }
 
@@ -210,11 +211,10 @@ impl Regions {
         let (started_at, mut last_error) = (Instant::now(), None);
         for connection in self.peers.connections(&route.region) {
             let waited = started_at.elapsed();
-            let peer_request = PeerRequest::Execute(Box::new(request.after(waited)));
-            match route
-                .call(connection.as_ref(), &peer_request, timeout.saturating_sub(waited))
-                .await
-            {
+let call = peer_request(request.after(waited), self.peers.levels.active());
+let sent = query::send_request(connection.as_ref(), call.encode(), timeout.saturating_sub(waited)).await;
+let response = sent.and_then(|bytes| Response::decode(&call, &bytes));
+match response.map_err(|error| route.call_error(&call, &error)) {
                 // A serving node returns `NotLeader` only after the timeout, and then the error is
                 // final.
                 Ok(Response {

@@ -1,16 +1,20 @@
 //! Responses to requests, and errors for calls that return no usable response.
 
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::model::change::ConflictPolicy;
 use crate::model::errors::{Committed, RegionError};
+use crate::model::feature_level::FeatureLevel;
+use crate::model::footprint::Footprint;
+use crate::model::request::Request;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::raft::RaftIndex;
 use crate::model::results::QueryResult;
 use crate::model::session::{Consistency, SessionToken};
 use crate::peers::CallError;
-use crate::wire::requests::decode_response;
+use crate::wire::requests::{PeerRequest, decode_response, encode_response};
 
 /// The response to a request, produced by this node or received from another.
 #[derive(Debug, Serialize, Deserialize)]
@@ -28,6 +32,35 @@ pub(crate) struct Response {
     pub(crate) result: Result<QueryOutput, RegionError>,
 }
 
+impl Response {
+    /// Encodes the response to [`PeerRequest::Read`].
+    pub(super) fn encode_with_footprint(&self) -> Bytes {
+        let footprint = self.result.as_ref().ok().and_then(|output| output.footprint.as_ref());
+        encode_response(&(self, footprint))
+    }
+
+    /// Decodes the response to a request from [`peer_request`].
+    pub(super) fn decode(request: &PeerRequest, bytes: &[u8]) -> Result<Self, CallError> {
+        if !matches!(request, PeerRequest::Read(_)) {
+            return decode_call_response(bytes);
+        }
+        let (mut response, footprint): (Self, Option<Footprint>) = decode_call_response(bytes)?;
+        if let Ok(output) = &mut response.result {
+            output.footprint = footprint;
+        }
+        Ok(response)
+    }
+}
+
+/// Returns the message that forwards `request` to another node.
+pub(super) fn peer_request(request: Request, level: FeatureLevel) -> PeerRequest {
+    if level >= FeatureLevel::V3 && request.needs_footprint() {
+        PeerRequest::Read(Box::new(request))
+    } else {
+        PeerRequest::Execute(Box::new(request))
+    }
+}
+
 /// The result of a successful request, with its consistency metadata.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct QueryOutput {
@@ -38,6 +71,10 @@ pub(crate) struct QueryOutput {
     pub(crate) staleness_ms: Option<u64>,
     /// The namespace's conflict policy.
     pub(crate) policy: ConflictPolicy,
+    /// The serving region's changes that a read observed in each partition. `None` if `session` is
+    /// the only known bound.
+    #[serde(skip)]
+    pub(crate) footprint: Option<Footprint>,
 }
 
 /// Builds the error for a call that timed out or failed without a response.

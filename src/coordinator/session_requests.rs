@@ -92,7 +92,11 @@ impl<'a> SessionRequest<'a> {
         match &mut response.result {
             Ok(output) => {
                 let mut footprint = self.footprint;
-                footprint.record((region, self.partition), output.session.timestamp(region));
+                match &output.footprint {
+Some(observed) => footprint.merge(observed),
+None => footprint.observe((region, self.partition), output.session.timestamp(region)),
+}
+footprint.limit(region);
                 output.session.merge(&self.received);
                 output.session.footprint = footprint;
             }

@@ -20,7 +20,7 @@ use crate::catalog::scope::EngineScope;
 use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
 use crate::model::consensus::REGION_GROUP;
 use crate::model::errors::{Committed, RegionError};
-use crate::model::footprint;
+use crate::model::footprint::{self, Footprint};
 use crate::model::hlc::{Hlc, HybridClock, check_timestamp};
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
@@ -342,6 +342,23 @@ impl Sessions {
         }
         self.peers.list().prune(&mut token);
         Ok(token)
+    }
+
+    /// Returns this region's changes that a completed read can have observed in each partition.
+    /// Returns `None` if the request needs no footprint or a partition's state is unreadable.
+    pub(super) fn read_footprint(&self, request: &Request, scope: PartitionScope) -> Option<Footprint> {
+        if !request.needs_footprint() || self.peers.is_empty() {
+            return None;
+        }
+        let region = self.identity.region;
+        let mut footprint = Footprint::default();
+        for partition in scope.partitions(self.identity.partitions) {
+            let token = self.current_session(PartitionScope::Partition(partition), false).ok()?;
+            let bound = token.timestamp(region);
+            // Partitions without local changes share one entry, which identifies the serving region.
+            footprint.observe((region, (bound > Hlc::ZERO).then_some(partition)), bound);
+        }
+        Some(footprint)
     }
 
     /// Returns whether the token's timestamps are within the allowed clock drift.

@@ -42,6 +42,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<coordinator::response::Response>();
     sampler.add::<coordinator::rollback_survey::RollbackReport>();
     sampler.add::<health::status::StatusView>();
+    sampler.add::<model::footprint::Footprint>();
     sampler.add::<model::access::AccessKey>();
     sampler.add::<model::access::SealedSecret>();
     sampler.add::<model::backup_state::BackupState>();

@@ -6,19 +6,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
+
 use crate::model::hlc::Hlc;
 use crate::model::ids::{PartitionId, RegionId};
 
-/// Number of partitions that are tracked individually. Each adds about 25 characters to a token.
-pub const PARTITIONS_MAX: usize = 24;
+/// Number of partitions that are tracked individually. Each adds about 8 characters to a token.
+pub const PARTITIONS_MAX: usize = 192;
 /// Limit for one region, which leaves room for the region that the session used before a failover.
-const REGION_PARTITIONS_MAX: usize = 16;
+const REGION_PARTITIONS_MAX: usize = 128;
 
 /// A region and one of its partitions. `None` stands for all partitions.
 pub type Access = (RegionId, Option<PartitionId>);
 
 /// For each access, an upper bound on the serving region's own changes that the session observed.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Footprint(BTreeMap<Access, Hlc>);
 
 impl Footprint {
@@ -28,15 +30,24 @@ impl Footprint {
         *bound = (*bound).max(timestamp);
     }
 
-    /// Records an access, and enforces the size limits at the expense of the serving region.
-    pub fn record(&mut self, access: Access, timestamp: Hlc) {
-        self.observe(access, timestamp);
+    /// Raises the bounds of all accesses in `other`.
+    pub fn merge(&mut self, other: &Self) {
+        for (access, timestamp) in other.iter() {
+            self.observe(access, timestamp);
+        }
+    }
+
+    /// Enforces the size limits at the expense of `server`, the region that served the last request.
+    pub fn limit(&mut self, server: RegionId) {
+        if self.0.len() <= REGION_PARTITIONS_MAX {
+            return;
+        }
         let others = self
             .iter()
-            .filter(|((region, partition), _)| *region != access.0 && partition.is_some());
+            .filter(|((region, partition), _)| *region != server && partition.is_some());
         let room = PARTITIONS_MAX - others.count().min(REGION_PARTITIONS_MAX);
-        self.truncate(room.min(REGION_PARTITIONS_MAX), |region| region == access.0);
-        self.truncate(REGION_PARTITIONS_MAX, |region| region != access.0);
+        self.truncate(room.min(REGION_PARTITIONS_MAX), |region| region == server);
+        self.truncate(REGION_PARTITIONS_MAX, |region| region != server);
     }
 
     /// Keeps the `count` latest partitions of the selected regions. The bounds of the remaining
@@ -88,14 +99,15 @@ mod tests {
         let regions: [RegionId; 2] = ["us", "eu"].map(|name| name.parse().unwrap());
         let mut footprint = Footprint::default();
         for region in regions {
-            for number in 0..64 {
-                footprint.record((region, Some(PartitionId(number))), Hlc(number.into()));
+            for number in 0..256 {
+                footprint.observe((region, Some(PartitionId(number))), Hlc(number.into()));
+footprint.limit(region);
             }
         }
         assert_eq!(footprint.iter().count(), PARTITIONS_MAX + regions.len());
-        for number in 0..64_u16 {
+        for number in 0..256_u16 {
             let bound = footprint.bound(regions[0], |partition, _| partition.0 == number);
-            assert_eq!(bound, Hlc(number.max(47).into()));
+            assert_eq!(bound, Hlc(number.max(127).into()));
         }
     }
 
@@ -104,7 +116,7 @@ mod tests {
         let us: RegionId = "us".parse().unwrap();
         let plain = SessionToken::from_iter([(us, Hlc(5))]);
         let mut tracked = SessionToken::from_iter([(us, Hlc(9))]);
-        tracked.footprint.record((us, Some(PartitionId(1))), Hlc(9));
+        tracked.footprint.observe((us, Some(PartitionId(1))), Hlc(9));
         for (first, second) in [(&plain, &tracked), (&tracked, &plain)] {
             let mut merged = first.clone();
             merged.merge(second);

@@ -170,6 +170,16 @@ impl Request {
         }
     }
 
+    /// Returns whether the token of this read can overstate the changes that it observes in a
+    /// partition, because the token also covers other partitions or earlier requests.
+    #[must_use]
+    pub fn needs_footprint(&self) -> bool {
+        self.is_read()
+            && self.accesses_records()
+            && !matches!(self.action, Action::Read(Query::Barrier { .. }))
+            && (!self.session.is_empty() || self.partition_key().is_none())
+    }
+
     /// Returns the permissions that the caller's role and policies must grant. A write requires one
     /// per record.
     pub fn required_permissions(&self) -> impl Iterator<Item = AccessRequest<'_>> {

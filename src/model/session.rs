@@ -107,9 +107,7 @@ impl SessionToken {
         }
         if let Some(footprint) = footprint {
             self.footprint = footprint;
-            for (access, timestamp) in other.footprint.iter() {
-                self.footprint.observe(access, timestamp);
-            }
+self.footprint.merge(&other.footprint);
         }
         self.epoch = self.epoch.max(other.epoch);
     }

@@ -82,6 +82,8 @@ mod search_test;
 mod secondaries_test;
 mod servers;
 #[cfg(test)]
+mod sessions_test;
+#[cfg(test)]
 mod space_test;
 #[cfg(test)]
 mod stale_state_test;

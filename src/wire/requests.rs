@@ -80,6 +80,9 @@ pub enum PeerRequest {
     Durability(DurabilityRequest),
     /// Serves a release barrier. Used only within a region, at feature level 3.
     Barrier(Box<BarrierRequest>),
+    /// Like [`Self::Execute`], but the response is followed by the read's footprint. Used at feature
+    /// level 3.
+    Read(Box<Request>),
 }
 
 /// A request to the leader of some partitions. The response is a `Result` with a [`Frontier`].
@@ -136,7 +139,7 @@ impl PeerRequest {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let request: Self = codec::decode_versioned(REQUEST, REQUEST_FORMAT, bytes)?;
         match &request {
-            Self::Execute(request) => check_request(request)?,
+            Self::Execute(request) | Self::Read(request) => check_request(request)?,
             Self::ExecuteIn(_, request) => check_metadata_request(request)?,
             Self::Chunks(request) => check_chunks(request)?,
             Self::Vote { subject, proposal } => check_vote(subject, proposal)?,

@@ -7,15 +7,16 @@
 //! Each placement has its own timestamps and region list. Its entries are named `N/REGION`, where
 //! `N` is the epoch in which the placement was created, and the entry `N/` holds its epoch.
 //!
-//! From feature level 3, an engine's timestamps can be followed by its footprint. Those entries are
-//! named `REGION@PARTITION`, or `REGION@` for all partitions.
+//! From feature level 3, an engine's timestamps can be followed by its footprint. The entry `REGION@`
+//! applies to all partitions. A second entry packs the region's individual partitions into the name,
+//! after the `@`, so that the client libraries can still parse the token.
 //!
 //! The libraries in `src/clients` read the timestamps, so update them with the format (decision
 //! 0079).
 
 use std::collections::BTreeMap;
 
-use crate::model::footprint;
+use crate::model::footprint::{self, Footprint};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{ClusterName, PartitionId, RegionId};
 use crate::model::limits;
@@ -112,27 +113,33 @@ impl TokenCodec {
             let prefix = engine
                 .map(|created| format!("{}/", created.0))
                 .unwrap_or_default();
-            let mut push = |name: &str, value: u64| {
+            let mut push = |name: &[u8], value: u64| {
                 bytes.extend(prefix.as_bytes());
                 // A region name never contains a zero byte or a slash.
-                bytes.extend(name.as_bytes());
+                bytes.extend_from_slice(name);
                 bytes.push(0);
                 bytes.extend(value.to_be_bytes());
             };
             if engine.is_some() && token.epoch > 0 {
-                push("", token.epoch);
+                push(b"", token.epoch);
             }
             for (region, timestamp) in token.iter() {
-                push(region.as_str(), timestamp.0);
+                push(region.as_str().as_bytes(), timestamp.0);
             }
-            for ((region, partition), timestamp) in token.footprint.iter() {
-                let name = match partition {
-                    Some(PartitionId(number)) => format!("{region}@{number}"),
-                    None => format!("{region}@"),
-                };
-                push(&name, timestamp.0);
-            }
-        }
+for region in token.footprint.regions() {
+let mut name = format!("{region}@").into_bytes();
+let mut bounds = Vec::new();
+for ((_, partition), bound) in token.footprint.iter().filter(|(access, _)| access.0 == region) {
+match partition {
+Some(partition) => bounds.push((bound, partition)),
+None => push(&name, bound.0),
+}
+}
+if let Some(lowest) = pack_bounds(&mut bounds, &mut name) {
+push(&name, lowest.0);
+}
+}
+}
         let checksum = tag(&bytes);
         bytes.extend(checksum);
         bytes
@@ -171,6 +178,58 @@ impl TokenCodec {
     }
 }
 
+/// Appends each partition, in timestamp order, with the increase of its bound over the previous bound.
+/// Returns the lowest bound, or `None` if there are no partitions.
+fn pack_bounds(bounds: &mut [(Hlc, PartitionId)], bytes: &mut Vec<u8>) -> Option<Hlc> {
+    bounds.sort_unstable();
+    let lowest = bounds.first()?.0;
+    let mut previous = lowest;
+    for (bound, partition) in &*bounds {
+        push_number(bytes, u64::from(partition.0));
+        push_number(bytes, bound.0 - previous.0);
+        previous = *bound;
+    }
+    Some(lowest)
+}
+
+/// Adds the output of [`pack_bounds`] to `target`. Returns `None` if it is malformed or too long.
+fn unpack_bounds(mut bytes: &[u8], region: RegionId, lowest: Hlc, target: &mut Footprint) -> Option<()> {
+    let mut bound = lowest;
+    for _ in 0..ENTRIES_MAX + footprint::PARTITIONS_MAX {
+        let partition = PartitionId(u16::try_from(take_number(&mut bytes)?).ok()?);
+        bound = Hlc(bound.0.checked_add(take_number(&mut bytes)?)?);
+        target.observe((region, Some(partition)), bound);
+        if bytes.is_empty() {
+            return Some(());
+        }
+    }
+    None
+}
+
+/// Appends `number + 1` in LEB128, which never produces the zero byte that ends a name.
+fn push_number(bytes: &mut Vec<u8>, number: u64) {
+    let mut rest = u128::from(number) + 1;
+    while rest >= 0x80 {
+        bytes.push(rest.to_le_bytes()[0] | 0x80);
+        rest >>= 7;
+    }
+    bytes.push(rest.to_le_bytes()[0]);
+}
+
+/// Removes the output of [`push_number`] from the start of `bytes`.
+fn take_number(bytes: &mut &[u8]) -> Option<u64> {
+    let mut number = 0_u128;
+    for shift in (0..u64::BITS).step_by(7) {
+        let (byte, rest) = bytes.split_first()?;
+        *bytes = rest;
+        number |= u128::from(*byte & 0x7f) << shift;
+        if *byte < 0x80 {
+            return u64::try_from(number.checked_sub(1)?).ok();
+        }
+    }
+    None
+}
+
 /// Decodes the epoch and the entries. Returns `None` if they are malformed.
 fn decode_content(content: &[u8]) -> Option<EngineTokens> {
     let (epoch, mut entries) = content.split_first_chunk()?;
@@ -179,20 +238,17 @@ fn decode_content(content: &[u8]) -> Option<EngineTokens> {
     while !entries.is_empty() {
         let (name, rest) = entries.split_at(entries.iter().position(|byte| *byte == 0)?);
         let (value, rest) = rest[1..].split_first_chunk()?;
-        let (name, value) = (std::str::from_utf8(name).ok()?, u64::from_be_bytes(*value));
+let value = u64::from_be_bytes(*value);
+let mut parts = name.splitn(2, |byte| *byte == b'@');
+let name = std::str::from_utf8(parts.next()?).ok()?;
         let (engine, region) = match name.split_once('/') {
             Some((created, region)) => (Some(Epoch(created.parse().ok()?)), region),
             None => (None, name),
         };
         let token = tokens.entry(engine).or_default();
-        match region.split_once('@') {
-            Some((region, "")) => token.footprint.observe((region.parse().ok()?, None), Hlc(value)),
-            Some((region, number)) => {
-                let partition = PartitionId(number.parse().ok()?);
-                token
-                    .footprint
-                    .observe((region.parse().ok()?, Some(partition)), Hlc(value));
-            }
+match parts.next() {
+Some([]) => token.footprint.observe((region.parse().ok()?, None), Hlc(value)),
+Some(packed) => unpack_bounds(packed, region.parse().ok()?, Hlc(value), &mut token.footprint)?,
             None if engine.is_some() && region.is_empty() => token.epoch = value,
             None => token.observe(region.parse::<RegionId>().ok()?, Hlc(value)),
         }
@@ -259,9 +315,15 @@ mod tests {
     #[test]
     fn footprint_round_trips() {
         let mut token = token();
-        for access in regions().zip([None, Some(PartitionId(63))]) {
-            token.footprint.record(access, Hlc(5));
-        }
+for (region, step) in regions().zip([1_u64 << 32, 0]) {
+token.footprint.observe((region, None), Hlc(5));
+for number in 0..64_u16 {
+let bound = Hlc(u64::from(64 - number) * step);
+token.footprint.observe((region, Some(PartitionId(number))), bound);
+}
+token.footprint.observe((region, Some(PartitionId(1023))), Hlc(u64::MAX));
+}
+assert!(codec("test").encode(&token).len() < 700);
         let tokens = EngineTokens::from([(None, token.clone()), (Some(Epoch(2)), token)]);
         let bytes = codec("test").encode_all(&tokens);
         assert_eq!(codec("test").decode_all(&bytes), Ok(tokens));

@@ -12,9 +12,6 @@ const HUNG: Duration = Duration::from_secs(3600);
 async fn start_three_nodes() -> Cluster {
     let cluster = Cluster::builder().regions(1).nodes(3).with_faults().start().await;
     cluster.nodes()[0].put("k", "v").await;
-    for node in cluster.nodes() {
-        wait_for_probe(node, 200).await;
-    }
     cluster
 }
 
@@ -26,9 +23,9 @@ async fn wait_for_probe(node: &Region, status: u16) {
     .await;
 }
 
-/// Raises the round-trip time to 0.9 s in steps, so that no node is suspected.
-async fn slow_down(cluster: &Cluster) {
-    for step in 1..=9 {
+/// Raises the round-trip time in steps of 100 ms, so that no node is suspected.
+async fn slow_down(cluster: &Cluster, round_trip_ms: u64) {
+    for step in 1..=round_trip_ms / 100 {
         cluster.delay(cluster.nodes(), cluster.nodes(), Duration::from_millis(50 * step));
         sleep(Duration::from_millis(400)).await;
     }
@@ -59,7 +56,7 @@ async fn requests_succeed_without_leases() {
     let first = &cluster.nodes()[0];
     let settings = r#"{"home_region": "us-east", "default_consistency": "strong"}"#;
     first.call("PUT", "/v1/data/bank", settings).await.expect(200);
-    slow_down(&cluster).await;
+    slow_down(&cluster, 900).await;
     for node in cluster.nodes() {
         assert_eq!(send(node, &mut String::new(), "GET", "/k").await, 200);
         let path = format!("/v1/data/bank/registers/{}", node.node());
@@ -73,10 +70,25 @@ async fn requests_succeed_without_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for many slow round trips"]
+async fn probe_fails_while_round_trips_are_too_slow_for_writes() {
+    let cluster = start_three_nodes().await;
+    slow_down(&cluster, 2000).await;
+    for node in cluster.nodes() {
+        wait_for_probe(node, 503).await;
+    }
+    cluster.delay(cluster.nodes(), cluster.nodes(), Duration::ZERO);
+    for node in cluster.nodes() {
+        wait_for_probe(node, 200).await;
+        assert_eq!(send(node, &mut String::new(), "PUT", "/k").await, 204);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for a slow election"]
 async fn slow_region_elects_a_leader() {
     let cluster = start_three_nodes().await;
-    slow_down(&cluster).await;
+    slow_down(&cluster, 900).await;
     let written = cluster.nodes()[0].put("k", "before").await;
     let nodes = cluster.nodes().iter();
     let (leaders, followers): (Vec<_>, Vec<_>) =
@@ -161,6 +173,11 @@ async fn crashed_region_blocks_only_the_partitions_of_unreplicated_writes() {
     cluster.converged().await;
     cluster.isolate(cluster.nodes_of("us-east"));
     assert_eq!(send(cluster.us(), token, "PUT", "/lost").await, 204);
+    assert_eq!(send(cluster.us(), token, "GET", "/replicated").await, 200);
+    assert_eq!(send(cluster.us(), token, "GET", "").await, 200);
+    for number in 0..40 {
+        assert_eq!(send(cluster.us(), token, "GET", &format!("/{number}")).await, 404);
+    }
     cluster.us().kill();
     assert_eq!(send(cluster.eu(), token, "GET", "/replicated").await, 200);
     assert_eq!(send(cluster.eu(), token, "PUT", "/new").await, 204);

@@ -577,7 +577,7 @@ impl<'a> Guard<'a> {
             value: result,
             session,
             staleness_ms,
-footprint: sessions.read_footprint(request, scope),
+            footprint: sessions.read_footprint(request, scope),
             policy: execution.policy(&self.guarantees.namespaces),
         }))
     }

@@ -337,7 +337,7 @@ mod tests {
             value: QueryResult::Written(WriteResult { outcome, is_repeat }),
             session,
             staleness_ms: None,
-footprint: None,
+            footprint: None,
             policy: ConflictPolicy::Lww,
         }))
     }

@@ -153,10 +153,10 @@ fn merge_outputs(
         ));
     };
     merged.session.merge(&partial.session);
-match (&mut merged.footprint, &partial.footprint) {
-(Some(footprint), Some(other)) => footprint.merge(other),
-(footprint, _) => *footprint = None,
-}
+    match (&mut merged.footprint, &partial.footprint) {
+        (Some(footprint), Some(other)) => footprint.merge(other),
+        (footprint, _) => *footprint = None,
+    }
     Ok(QueryOutput {
         value: result,
         staleness_ms: max_staleness(merged.staleness_ms, partial.staleness_ms),

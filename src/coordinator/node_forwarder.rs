@@ -77,7 +77,10 @@ impl NodeForwarder {
         };
         request.trace = call.map(|(_, call, _)| call).or(request.trace);
         let request = peer_request(request, self.global_quorum.peers.levels.active());
-        let result = raft.router.call(node, hop, request.encode(), execution.remaining()).await;
+        let result = raft
+            .router
+            .call(node, hop, request.encode(), execution.remaining())
+            .await;
         if let Some((hop, call, partition)) = call {
             tracer.on_forwarded(&hop, call, node, partition);
         }

@@ -195,8 +195,14 @@ impl PeerRequestHandler for PeerHandler {
 
     async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError> {
         Ok(match self.decode_and_count(&from, request)? {
-            PeerRequest::Execute(mut request) => self.execute(from, &mut request, encode_response::<Response>).await,
-PeerRequest::Read(mut request) => self.execute(from, &mut request, Response::encode_with_footprint).await,
+            PeerRequest::Execute(mut request) => {
+                self.execute(from, &mut request, encode_response::<Response>)
+                    .await
+            }
+            PeerRequest::Read(mut request) => {
+                self.execute(from, &mut request, Response::encode_with_footprint)
+                    .await
+            }
             PeerRequest::ExecuteIn(placement, request) => {
                 encode_response(&Box::pin(self.execute_in(from, placement, request)).await)
             }

@@ -70,11 +70,13 @@ impl RegionRoute {
         timeout: Duration,
     ) -> Result<T, RegionError> {
         let result = query::send_request(connection, request.encode(), timeout).await;
-result.and_then(|response| decode_call_response(&response)).map_err(|error| self.call_error(request, &error))
-}
+        result
+            .and_then(|response| decode_call_response(&response))
+            .map_err(|error| self.call_error(request, &error))
+    }
 
-/// Converts the failure of a call into an error for the client.
-fn call_error(&self, request: &PeerRequest, error: &CallError) -> RegionError {
+    /// Converts the failure of a call into an error for the client.
+    fn call_error(&self, request: &PeerRequest, error: &CallError) -> RegionError {
         let is_change = matches!(request, PeerRequest::Execute(request) | PeerRequest::ExecuteIn(_, request) if !request.is_read());
         let outcome_unknown = is_change && error.may_have_run;
         let outcome = if outcome_unknown {
@@ -211,10 +213,11 @@ impl Regions {
         let (started_at, mut last_error) = (Instant::now(), None);
         for connection in self.peers.connections(&route.region) {
             let waited = started_at.elapsed();
-let call = peer_request(request.after(waited), self.peers.levels.active());
-let sent = query::send_request(connection.as_ref(), call.encode(), timeout.saturating_sub(waited)).await;
-let response = sent.and_then(|bytes| Response::decode(&call, &bytes));
-match response.map_err(|error| route.call_error(&call, &error)) {
+            let call = peer_request(request.after(waited), self.peers.levels.active());
+            let sent =
+                query::send_request(connection.as_ref(), call.encode(), timeout.saturating_sub(waited)).await;
+            let response = sent.and_then(|bytes| Response::decode(&call, &bytes));
+            match response.map_err(|error| route.call_error(&call, &error)) {
                 // A serving node returns `NotLeader` only after the timeout, and then the error is
                 // final.
                 Ok(Response {

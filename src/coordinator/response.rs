@@ -8,9 +8,9 @@ use crate::model::change::ConflictPolicy;
 use crate::model::errors::{Committed, RegionError};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::footprint::Footprint;
-use crate::model::request::Request;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::raft::RaftIndex;
+use crate::model::request::Request;
 use crate::model::results::QueryResult;
 use crate::model::session::{Consistency, SessionToken};
 use crate::peers::CallError;
@@ -35,7 +35,11 @@ pub(crate) struct Response {
 impl Response {
     /// Encodes the response to [`PeerRequest::Read`].
     pub(super) fn encode_with_footprint(&self) -> Bytes {
-        let footprint = self.result.as_ref().ok().and_then(|output| output.footprint.as_ref());
+        let footprint = self
+            .result
+            .as_ref()
+            .ok()
+            .and_then(|output| output.footprint.as_ref());
         encode_response(&(self, footprint))
     }
 

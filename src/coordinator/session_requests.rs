@@ -93,10 +93,10 @@ impl<'a> SessionRequest<'a> {
             Ok(output) => {
                 let mut footprint = self.footprint;
                 match &output.footprint {
-Some(observed) => footprint.merge(observed),
-None => footprint.observe((region, self.partition), output.session.timestamp(region)),
-}
-footprint.limit(region);
+                    Some(observed) => footprint.merge(observed),
+                    None => footprint.observe((region, self.partition), output.session.timestamp(region)),
+                }
+                footprint.limit(region);
                 output.session.merge(&self.received);
                 output.session.footprint = footprint;
             }

@@ -353,7 +353,9 @@ impl Sessions {
         let region = self.identity.region;
         let mut footprint = Footprint::default();
         for partition in scope.partitions(self.identity.partitions) {
-            let token = self.current_session(PartitionScope::Partition(partition), false).ok()?;
+            let token = self
+                .current_session(PartitionScope::Partition(partition), false)
+                .ok()?;
             let bound = token.timestamp(region);
             // Partitions without local changes share one entry, which identifies the serving region.
             footprint.observe((region, (bound > Hlc::ZERO).then_some(partition)), bound);

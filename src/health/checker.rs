@@ -187,8 +187,8 @@ impl HealthChecker {
     /// Describes the requests that cannot complete although a quorum is reachable.
     fn stalls(&self, now: Tick) -> Vec<String> {
         let mut reasons = Vec::new();
-        if self.monitor.are_reads_stalled() {
-            reasons.push("reads are stalled: this node cannot catch up with its leaders".to_owned());
+        if self.monitor.are_requests_stalled() {
+            reasons.push("requests are stalled: the leaders or their quorums respond too slowly".to_owned());
         }
         let stalled = self.monitor.nodes_reporting(DISK_STALLED_REASON, now);
         let blocked = self.groups.partitions_needing(&stalled).unwrap_or_default();
@@ -242,12 +242,23 @@ impl HealthChecker {
     fn resync_status(&self, now: Tick) -> Option<String> {
         let epoch = self.peers.current();
         let progress = self.resync_progress.lock().describe(now);
+        let progress = progress.or_else(|| self.startup_status().map(str::to_owned));
         match (epoch.join_status(self.identity.region), progress) {
             (Some(status), Some(progress)) if epoch.local_state.is_some() => {
                 Some(format!("{status}: {progress}"))
             }
             (status, progress) => status.or(progress),
         }
+    }
+
+    /// Describes the startup step that requests are waiting for. Uses the same state as the request
+    /// path, because the resync worker publishes its progress only periodically.
+    fn startup_status(&self) -> Option<&'static str> {
+        if !self.groups.has_current_configurations() {
+            return Some("this node has not caught up with its region since it started");
+        }
+        let is_resynced = self.partitions.ids().all(|id| self.groups.is_resynced(id));
+        (!is_resynced).then_some("some partitions need a resync from other regions")
     }
 
     /// Returns the local failures that keep this node from serving all requests.

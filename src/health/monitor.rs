@@ -42,7 +42,7 @@ pub struct HealthMonitor {
     retry_after_seconds: u64,
     staleness_percent: u64,
     shed: Counter,
-    are_reads_stalled: AtomicBool,
+    are_requests_stalled: AtomicBool,
     /// Latest health report from each other node in the region, with the time it was received.
     node_reports: Mutex<BTreeMap<NodeId, (Tick, NodeHealth)>>,
 }
@@ -90,7 +90,7 @@ impl HealthMonitor {
             retry_after_seconds: stabilization_ms.div_ceil(1000),
             staleness_percent,
             shed: Counter::default(),
-            are_reads_stalled: AtomicBool::new(false),
+            are_requests_stalled: AtomicBool::new(false),
             node_reports: Mutex::default(),
         }
     }
@@ -116,13 +116,13 @@ impl HealthMonitor {
         self.commits.lock().read(now, batch)
     }
 
-    /// Records whether linearizable reads fail to complete on this node.
-    pub(crate) fn set_reads_stalled(&self, are_stalled: bool) {
-        self.are_reads_stalled.store(are_stalled, Ordering::Relaxed);
+    /// Records whether requests fail to complete in time on this node.
+    pub(crate) fn set_requests_stalled(&self, are_stalled: bool) {
+        self.are_requests_stalled.store(are_stalled, Ordering::Relaxed);
     }
 
-    pub(super) fn are_reads_stalled(&self) -> bool {
-        self.are_reads_stalled.load(Ordering::Relaxed)
+    pub(super) fn are_requests_stalled(&self) -> bool {
+        self.are_requests_stalled.load(Ordering::Relaxed)
     }
 
     /// Returns how long this node had been unhealthy at the last check, or 0 in any other state.

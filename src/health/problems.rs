@@ -37,7 +37,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ("writes are failing", DISK),
     ("waiting for the disk", DISK),
     ("the disk is slow", DISK),
-    ("reads are stalled", NODES),
+    ("requests are stalled", NODES),
     ("leader leases", NODES),
     (
         "has stopped",

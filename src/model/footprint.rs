@@ -101,7 +101,7 @@ mod tests {
         for region in regions {
             for number in 0..256 {
                 footprint.observe((region, Some(PartitionId(number))), Hlc(number.into()));
-footprint.limit(region);
+                footprint.limit(region);
             }
         }
         assert_eq!(footprint.iter().count(), PARTITIONS_MAX + regions.len());

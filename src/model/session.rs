@@ -107,7 +107,7 @@ impl SessionToken {
         }
         if let Some(footprint) = footprint {
             self.footprint = footprint;
-self.footprint.merge(&other.footprint);
+            self.footprint.merge(&other.footprint);
         }
         self.epoch = self.epoch.max(other.epoch);
     }

@@ -8,21 +8,29 @@ const REGISTERS: &str = "/v1/data/shop/registers";
 /// Sends a request that must succeed, and updates the session's token.
 async fn send(node: &ClusterNode, token: &mut String, method: &str, suffix: &str) {
     let headers = [("atoll-session", token.as_str())];
-    let response = node.request(&format!("{method} {REGISTERS}{suffix}"), &headers, "").await;
+    let response = node
+        .request(&format!("{method} {REGISTERS}{suffix}"), &headers, "")
+        .await;
     assert!(response.status.is_success(), "{response:?}");
     response.header("atoll-session").clone_into(token);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_and_listings_depend_only_on_the_writes_in_each_partition() {
-    let cluster = TestCluster::builder().region("eu", 1).region("us", 1).partitions(32).start().await;
+    let cluster = TestCluster::builder()
+        .region("eu", 1)
+        .region("us", 1)
+        .partitions(32)
+        .start()
+        .await;
     let us = cluster.node("us-1");
     for node in cluster.nodes() {
         until(async || node.handles().peers.levels.active() >= FeatureLevel::V3).await;
     }
     let sessions = &us.coordinator().executor.guarantees.sessions;
     let region = us.handles().identity.region;
-    us.request_ok("PUT /v1/data/shop", r#"{"home_region": "us"}"#).await;
+    us.request_ok("PUT /v1/data/shop", r#"{"home_region": "us"}"#)
+        .await;
     let first = us.request_ok(&format!("PUT {REGISTERS}/old"), "").await;
     let mut token = first.header("atoll-session").to_owned();
     let old = us.partition_of("shop", "old");
@@ -39,7 +47,10 @@ async fn reads_and_listings_depend_only_on_the_writes_in_each_partition() {
         for partition in cluster.config.partitions.ids() {
             let bound = footprint.bound(region, |other, _| other == partition);
             let latest = us.partition_view(partition).applied_through(region);
-            assert!(bound <= latest, "partition {partition} depends on another partition");
+            assert!(
+                bound <= latest,
+                "partition {partition} depends on another partition"
+            );
             assert!(bound >= written.footprint.bound(region, |other, _| other == partition));
         }
     }

@@ -16,17 +16,17 @@ use crate::supervision::{Activity, Failure};
 
 /// Duration of a read at which the node is stalled: twice the default request timeout.
 const STALL_SECONDS: u32 = 10;
-/// Duration above which a read is slow: the default request timeout.
+/// Duration above which a request is slow: the default request timeout.
 const SLOW_SECONDS: u32 = 5;
-/// Number of consecutive slow reads at which the node is stalled.
-const SLOW_READS_MAX: u32 = 3;
+/// Number of consecutive slow probes at which the node is stalled.
+const SLOW_PROBES_MAX: u32 = 3;
 
-/// Reports to the health monitor whether linearizable reads complete on this node.
+/// Reports to the health monitor whether requests can complete in time on this node.
 pub(super) struct ProgressProbe {
     pub(super) reads: Arc<ReadIndex>,
     pub(super) health: Arc<HealthMonitor>,
-    /// Number of consecutive slow reads.
-    pub(super) slow_reads: AtomicU32,
+    /// Number of consecutive slow probes.
+    pub(super) slow_probes: AtomicU32,
 }
 
 impl ProgressProbe {
@@ -37,17 +37,28 @@ impl ProgressProbe {
         }
         // A read fails only after a lost quorum or a removal, which have their own health checks.
         let seconds = seconds_to_complete(join_all(reads)).await;
+        let leases = &self.reads.leases;
+        let round_trip_ms = leases.nodes.quorum_round_trip_ms(leases.consensus.now());
+        let seconds = seconds.map(|seconds| write_seconds(seconds, round_trip_ms));
         if let Some(seconds) = seconds.filter(|seconds| *seconds <= SLOW_SECONDS) {
-            self.slow_reads.store(0, Ordering::Relaxed);
-            // A read in the last second does not end a stall, so that a slow node does not flap.
+            self.slow_probes.store(0, Ordering::Relaxed);
+            // A result in the last second does not end a stall, so that a slow node does not flap.
             if seconds < SLOW_SECONDS {
-                self.health.set_reads_stalled(false);
+                self.health.set_requests_stalled(false);
             }
-        } else if seconds.is_none() || self.slow_reads.fetch_add(1, Ordering::Relaxed) + 1 >= SLOW_READS_MAX {
-            self.health.set_reads_stalled(true);
+        } else if seconds.is_none() || self.slow_probes.fetch_add(1, Ordering::Relaxed) + 1 >= SLOW_PROBES_MAX
+        {
+            self.health.set_requests_stalled(true);
         }
         Ok(())
     }
+}
+
+/// Estimates the duration of a write from that of a read. A write can take two more round trips,
+/// because it waits for the previous batch and for the replication request that is in flight.
+fn write_seconds(read_seconds: u32, round_trip_ms: u64) -> u32 {
+    let queued_seconds = round_trip_ms.saturating_mul(2) / 1000;
+    read_seconds.saturating_add(u32::try_from(queued_seconds).unwrap_or(u32::MAX))
 }
 
 /// Returns the duration of `work`, rounded up, or `None` after [`STALL_SECONDS`]. A pause of the
@@ -67,6 +78,13 @@ mod tests {
     use tokio::time::{advance, sleep};
 
     use super::*;
+
+    #[test]
+    fn round_trips_that_only_reads_can_afford_are_slow() {
+        assert!(write_seconds(1, 1) < SLOW_SECONDS);
+        assert!(write_seconds(3, 900) < SLOW_SECONDS);
+        assert!(write_seconds(3, 2000) > SLOW_SECONDS);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn process_pause_is_not_a_stall() {

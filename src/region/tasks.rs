@@ -99,7 +99,7 @@ impl GroupTasks {
         let (spec, poller) = (Spec::new("node-health"), Arc::clone(&self.health_poller));
         tree.spawn_periodic(spec, NODE_HEALTH, poller, HealthPoller::poll_peers);
         let probe = Arc::new(ProgressProbe {
-            slow_reads: 0_u32.into(),
+            slow_probes: 0_u32.into(),
             reads: Arc::clone(&self.handles.reads),
             health: Arc::clone(&self.health_poller.health),
         });

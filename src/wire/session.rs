@@ -126,20 +126,21 @@ impl TokenCodec {
             for (region, timestamp) in token.iter() {
                 push(region.as_str().as_bytes(), timestamp.0);
             }
-for region in token.footprint.regions() {
-let mut name = format!("{region}@").into_bytes();
-let mut bounds = Vec::new();
-for ((_, partition), bound) in token.footprint.iter().filter(|(access, _)| access.0 == region) {
-match partition {
-Some(partition) => bounds.push((bound, partition)),
-None => push(&name, bound.0),
-}
-}
-if let Some(lowest) = pack_bounds(&mut bounds, &mut name) {
-push(&name, lowest.0);
-}
-}
-}
+            for region in token.footprint.regions() {
+                let mut name = format!("{region}@").into_bytes();
+                let mut bounds = Vec::new();
+                for ((_, partition), bound) in token.footprint.iter().filter(|(access, _)| access.0 == region)
+                {
+                    match partition {
+                        Some(partition) => bounds.push((bound, partition)),
+                        None => push(&name, bound.0),
+                    }
+                }
+                if let Some(lowest) = pack_bounds(&mut bounds, &mut name) {
+                    push(&name, lowest.0);
+                }
+            }
+        }
         let checksum = tag(&bytes);
         bytes.extend(checksum);
         bytes
@@ -238,17 +239,17 @@ fn decode_content(content: &[u8]) -> Option<EngineTokens> {
     while !entries.is_empty() {
         let (name, rest) = entries.split_at(entries.iter().position(|byte| *byte == 0)?);
         let (value, rest) = rest[1..].split_first_chunk()?;
-let value = u64::from_be_bytes(*value);
-let mut parts = name.splitn(2, |byte| *byte == b'@');
-let name = std::str::from_utf8(parts.next()?).ok()?;
+        let value = u64::from_be_bytes(*value);
+        let mut parts = name.splitn(2, |byte| *byte == b'@');
+        let name = std::str::from_utf8(parts.next()?).ok()?;
         let (engine, region) = match name.split_once('/') {
             Some((created, region)) => (Some(Epoch(created.parse().ok()?)), region),
             None => (None, name),
         };
         let token = tokens.entry(engine).or_default();
-match parts.next() {
-Some([]) => token.footprint.observe((region.parse().ok()?, None), Hlc(value)),
-Some(packed) => unpack_bounds(packed, region.parse().ok()?, Hlc(value), &mut token.footprint)?,
+        match parts.next() {
+            Some([]) => token.footprint.observe((region.parse().ok()?, None), Hlc(value)),
+            Some(packed) => unpack_bounds(packed, region.parse().ok()?, Hlc(value), &mut token.footprint)?,
             None if engine.is_some() && region.is_empty() => token.epoch = value,
             None => token.observe(region.parse::<RegionId>().ok()?, Hlc(value)),
         }
@@ -315,15 +316,19 @@ mod tests {
     #[test]
     fn footprint_round_trips() {
         let mut token = token();
-for (region, step) in regions().zip([1_u64 << 32, 0]) {
-token.footprint.observe((region, None), Hlc(5));
-for number in 0..64_u16 {
-let bound = Hlc(u64::from(64 - number) * step);
-token.footprint.observe((region, Some(PartitionId(number))), bound);
-}
-token.footprint.observe((region, Some(PartitionId(1023))), Hlc(u64::MAX));
-}
-assert!(codec("test").encode(&token).len() < 700);
+        for (region, step) in regions().zip([1_u64 << 32, 0]) {
+            token.footprint.observe((region, None), Hlc(5));
+            for number in 0..64_u16 {
+                let bound = Hlc(u64::from(64 - number) * step);
+                token
+                    .footprint
+                    .observe((region, Some(PartitionId(number))), bound);
+            }
+            token
+                .footprint
+                .observe((region, Some(PartitionId(1023))), Hlc(u64::MAX));
+        }
+        assert!(codec("test").encode(&token).len() < 700);
         let tokens = EngineTokens::from([(None, token.clone()), (Some(Epoch(2)), token)]);
         let bytes = codec("test").encode_all(&tokens);
         assert_eq!(codec("test").decode_all(&bytes), Ok(tokens));

@@ -185,3 +185,25 @@ async fn crashed_region_blocks_only_the_partitions_of_unreplicated_writes() {
     assert_eq!(send(cluster.ap(), token, "GET", "/lost").await, 504);
     assert_eq!(send(cluster.eu(), token, "GET", "").await, 504);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts six nodes twice"]
+async fn node_serves_as_soon_as_it_passes_its_probe() {
+    let cluster = Cluster::builder().regions(2).nodes(3).prepare().await;
+    for _ in 0..2 {
+        let clients = cluster.nodes().iter().map(|node| async move {
+            node.start().await;
+            wait_for_probe(node, 200).await;
+            for number in 0..8 {
+                let key = format!("/{}-{number}", node.node());
+                for (method, status) in [("PUT", 204), ("DELETE", 204), ("GET", 404)] {
+                    assert_eq!(send(node, &mut String::new(), method, &key).await, status);
+                }
+            }
+        });
+        futures_util::future::join_all(clients).await;
+        for node in cluster.nodes() {
+            node.kill();
+        }
+    }
+}

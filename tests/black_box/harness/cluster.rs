@@ -326,18 +326,23 @@ impl Cluster {
         self.dir.path()
     }
 
-    /// Waits until all links are up on every node and every node has completed its initial exchange
-    /// with its peers.
+    /// Waits until all links are up on every node and every node passes its probe.
     pub(crate) async fn linked(&self) {
         for node in &self.nodes {
             for peer in self.regions.iter().filter(|peer| peer.id != node.id) {
                 node.wait_for_link(peer.id, "up").await;
             }
-            // The request itself waits for the exchange, but nine nodes on a busy machine can
-            // exceed the request timeout.
-            wait_until("the node can list namespaces", async || {
-                let response = node.call("GET", "/v1/data", "").await;
-                check(response.status == 200, response.text())
+        }
+        self.ready().await;
+    }
+
+    /// Waits until every node passes the probe that a load balancer uses.
+    pub(crate) async fn ready(&self) {
+        for node in self.nodes.iter().flat_map(|node| node.all()) {
+            wait_until(&format!("{} passes its probe", node.node()), async || {
+                let probe = node.try_call_one("GET", "/health/region", &[], Vec::new()).await;
+                let probe = probe.map_err(|error| error.to_string())?;
+                check(probe.status == 200, probe.text())
             })
             .await;
         }

@@ -258,7 +258,11 @@ impl HealthChecker {
             return Some("this node has not caught up with its region since it started");
         }
         let is_resynced = self.partitions.ids().all(|id| self.groups.is_resynced(id));
-        (!is_resynced).then_some("some partitions need a resync from other regions")
+        if !is_resynced {
+            return Some("some partitions need a resync from other regions");
+        }
+        let is_activating = self.peers.levels.expects_activation();
+        is_activating.then_some("this node is activating the feature level of its cluster")
     }
 
     /// Returns the local failures that keep this node from serving all requests.

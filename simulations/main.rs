@@ -114,6 +114,12 @@ struct Arguments {
     /// Print the traffic and lag of mesh and hub topologies with up to 30 regions.
     #[arg(long, exclusive = true)]
     topologies: bool,
+    /// Count the sequential WAN round trips of bulk deletes and conditional writes.
+    #[arg(long, conflicts_with_all = ["seed", "scenario"])]
+    round_trips: bool,
+    /// Check that a new object is found after a restart or a process pause.
+    #[arg(long, conflicts_with_all = ["seed", "scenario", "round_trips"])]
+    lookups: bool,
     /// Run each seed twice to check determinism.
     #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations", "scenarios"])]
     twice: bool,
@@ -176,6 +182,10 @@ fn main() -> ExitCode {
             campaign::replay_seed(&mix, bug, arguments.logs, arguments.trace.as_deref())
         }
         None if arguments.topologies => hubs::traffic::compare(),
+        None if arguments.round_trips => handoffs::round_trips::check(nodes),
+        None if arguments.lookups => {
+            handoffs::lookups::check(arguments.first..arguments.first + arguments.seeds, nodes)
+        }
         None if arguments.twice => campaign::check_determinism(arguments.first, campaign, arguments.seeds),
         None if arguments.mutations || bug.is_some() => corpus::check(bug, nodes),
         None if arguments.scenarios => scenarios::run_all(),

@@ -6,6 +6,9 @@
 //! every region at once (decision 0103).
 
 mod client;
+pub mod lookups;
+pub mod round_trips;
+mod script;
 
 use std::sync::Arc;
 use std::time::Duration;

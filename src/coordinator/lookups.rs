@@ -33,10 +33,9 @@ use crate::topology::peer_regions::PeerRegions;
 use crate::wire::namespace::{Setting, record_of};
 use crate::wire::requests::PeerRequest;
 
-/// Maximum wait for a region that keeps sending heartbeats. Allows for several retransmissions, or
-/// for detecting a failed node and querying another.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval at which a pending query checks whether its node has become unresponsive.
+/// Maximum wait for a region that is not known to be down. Allows for a reconnection or an election.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which a pending query checks its node's liveness, and a failed query is repeated.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Finds objects that other regions have acknowledged but have not replicated to this region yet.
@@ -57,6 +56,16 @@ pub(crate) fn is_miss(read: &Request, result: &QueryResult) -> bool {
     !matches!(result, QueryResult::Object(Some(view)) if id.is_some() || !view.version.is_delete_marker)
 }
 
+/// Returns whether `request` only checks for the presence of an object, on behalf of a lookup.
+pub(super) fn is_lookup(request: &Request) -> bool {
+    request.principal == Principal::Operator
+        && request.context.is_none()
+        && matches!(
+            request.action,
+            Action::Read(Query::Objects(ObjectQuery::Version { .. }))
+        )
+}
+
 impl RemoteLookups {
     /// Returns whether a miss needs a lookup, for a request at `level` or at the bucket's default.
     pub(crate) fn applies(&self, bucket: &Namespace, level: Option<Consistency>) -> bool {
@@ -75,16 +84,18 @@ impl RemoteLookups {
     }
 
     /// Repeats a read that missed, after applying the changes of a region that has the object.
-    /// Returns `None` if no responding region has a version that is still visible afterward.
+    /// Returns `None` if no region has a version that is still visible afterward. Skips `except`, and
+    /// the regions that are known to be down.
     ///
     /// # Errors
-    /// Fails if the object exists in another region, but does not arrive before the read's timeout.
+    /// Fails if any other region does not respond, or if the object does not arrive in time.
     pub(crate) fn find<'a>(
         &'a self,
         read: &'a Request,
+        except: Option<RegionId>,
         admission: &'a Admission,
     ) -> BoxFuture<'a, Result<Option<QueryResult>, RegionError>> {
-        Box::pin(self.search(read, admission))
+        Box::pin(self.search(read, except, admission))
     }
 
     /// Fetches a bucket that this node is missing, if another region has it. CreateBucket does not wait
@@ -94,19 +105,24 @@ impl RemoteLookups {
         bucket: &Namespace,
         admission: &Admission,
     ) -> Result<(), RegionError> {
-        if self.peers.voters().is_empty() || !self.executor.groups.holds(SYSTEM_PARTITION) {
+        let is_in_other_engine = self.executor.scope.check_read(bucket).is_err();
+        if is_in_other_engine
+            || self.peers.voters().is_empty()
+            || !self.executor.groups.holds(SYSTEM_PARTITION)
+        {
             return Ok(());
         }
         let read = Request {
             principal: Principal::Operator,
             ..Request::new(bucket.clone(), Action::Read(Query::Configuration(bucket.clone())))
         };
-        self.find(&read, admission).await.map(drop)
+        self.find(&read, None, admission).await.map(drop)
     }
 
     async fn search(
         &self,
         read: &Request,
+        except: Option<RegionId>,
         admission: &Admission,
     ) -> Result<Option<QueryResult>, RegionError> {
         let deadline = Instant::now() + read.timeout;
@@ -123,13 +139,19 @@ impl RemoteLookups {
         };
         let mut searches = FuturesUnordered::new();
         for peer in self.peers.voters() {
+            if except == Some(peer.region()) {
+                continue;
+            }
             let permit = Arc::clone(&permit);
             searches.push(async move {
-                let output = self.query_region(peer, query).await;
+                let output = query_region(&self.executor, peer, query).await;
+                if !matches!(output, Ok(Some(_))) {
+                    self.counters.remote_lookup_failures.increment();
+                }
                 // Pulling acquires permits of its own.
                 drop(permit);
-                let Some(output) = output.filter(|output| !is_miss(query, &output.value)) else {
-                    return Ok(None);
+                let Some(output) = output?.filter(|output| !is_miss(query, &output.value)) else {
+                    return Ok::<_, RegionError>(None);
                 };
                 Box::pin(self.pull(read, peer.region(), &output.session, deadline, admission)).await
             });
@@ -178,53 +200,87 @@ impl RemoteLookups {
         })
     }
 
-    /// Waits briefly for all writes that the responding regions have acknowledged. Replaces the
-    /// individual lookups of a request with many keys.
-    pub(crate) async fn catch_up(&self, bucket: &Namespace, admission: &Admission) {
-        let request = &barrier(bucket, None, QUERY_TIMEOUT);
-        let Ok(permit) = timeout(QUERY_TIMEOUT, admission.acquire(Queue::ForwardedRequests)).await else {
-            return;
-        };
+    /// Replaces the individual lookups of a request with many keys by one [`catch_up`].
+    pub(crate) async fn find_all(&self, bucket: &Namespace, admission: &Admission) {
         self.counters.remote_lookups.increment();
-        let mut queries = Vec::new();
-        for peer in self.peers.voters() {
-            queries.push(async move {
-                let output = self.query_region(peer, request).await?;
-                Some((peer.region(), output.session.timestamp(peer.region())))
-            });
-        }
-        let timestamps = join_all(queries).await;
-        drop(permit);
-        let local = Request {
-            session: timestamps.into_iter().flatten().collect(),
-            ..request.clone()
-        };
-        if self
-            .executor
-            .subrequests(admission)
-            .pass_barrier(local)
-            .await
-            .is_err()
-        {
+        let request = barrier(bucket, None, QUERY_TIMEOUT);
+        for _ in catch_up(&self.executor, &request, admission).await {
             self.counters.remote_lookup_failures.increment();
         }
     }
+}
 
-    /// Sends a read to the responsive nodes of a region in turn, until one of them succeeds.
-    async fn query_region(&self, peer: &PeerRegion, query: &Request) -> Option<QueryOutput> {
-        let count = self.executor.identity.partitions;
-        let partition = query.scope(count).partitions(count).next()?;
-        let deadline = Instant::now() + query.timeout;
-        let route = RegionRoute::new(peer.region(), "which may have the object");
-        let request = PeerRequest::Execute(Box::new(query.clone()));
+/// Waits for the writes that the other regions have acknowledged in the partitions of `request`, which
+/// is a [`barrier`]. Returns the regions whose writes may still be missing after its timeout.
+pub(super) async fn catch_up(executor: &Executor, request: &Request, admission: &Admission) -> Vec<RegionId> {
+    let mut waits = Vec::new();
+    for peer in executor.forwarder.regions.peers.voters() {
+        waits.push(async move {
+            let catching_up = Box::pin(catch_up_with(executor, peer, request, admission));
+            let has_caught_up = timeout(request.timeout, catching_up).await.unwrap_or(false);
+            (!has_caught_up).then_some(peer.region())
+        });
+    }
+    join_all(waits).await.into_iter().flatten().collect()
+}
+
+async fn catch_up_with(
+    executor: &Executor,
+    peer: &PeerRegion,
+    request: &Request,
+    admission: &Admission,
+) -> bool {
+    let permit = admission.acquire(Queue::RegionQueries).await;
+    let Ok(Some(output)) = query_region(executor, peer, request).await else {
+        return false;
+    };
+    drop(permit);
+    let region = peer.region();
+    let mut session = SessionToken::default();
+    session.observe(region, output.session.timestamp(region));
+    let subrequests = executor.subrequests(admission);
+    let barriers = &executor.forwarder.barriers;
+    let acquiring = barriers.acquire(subrequests, request, region, &session, request.timeout);
+    acquiring.await.is_ok()
+}
+
+/// Sends a read to the nodes of a region until one of them succeeds. Returns `None` if the region is
+/// known to be down, or reports a permanent failure.
+///
+/// # Errors
+/// Fails if neither is the case at the read's timeout.
+async fn query_region(
+    executor: &Executor,
+    peer: &PeerRegion,
+    query: &Request,
+) -> Result<Option<QueryOutput>, RegionError> {
+    let peers = &executor.forwarder.regions.peers;
+    let count = executor.identity.partitions;
+    let partition = query
+        .scope(count)
+        .partitions(count)
+        .next()
+        .unwrap_or(SYSTEM_PARTITION);
+    let deadline = Instant::now() + query.timeout;
+    let route = RegionRoute::new(peer.region(), "which may have the object");
+    let request = PeerRequest::Execute(Box::new(query.clone()));
+    while peers.may_serve(peer, partition) {
+        if Instant::now() >= deadline {
+            return Err(RegionError::unavailable(format!(
+                "{} may have the object or bucket, but did not respond in time: try again, or send \
+                 Atoll-Consistency: eventual to ignore new objects in other regions",
+                peer.region()
+            )));
+        }
+        let mut has_failed = false;
         for link in candidates(peer, partition) {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let is_usable = self.peers.may_respond(&link) && !remaining.is_zero();
+            let is_usable = peers.may_respond(&link) && !remaining.is_zero();
             let Some(connection) = link.outbound().filter(|_| is_usable) else {
                 continue;
             };
             let unresponsive = async {
-                while self.peers.may_respond(&link) {
+                while peers.may_respond(&link) && peers.may_serve(peer, partition) {
                     sleep(LIVENESS_POLL_INTERVAL).await;
                 }
             };
@@ -233,24 +289,34 @@ impl RemoteLookups {
                 response = route.call::<Response>(connection.as_ref(), &request, remaining) => response.ok(),
                 () = unresponsive => None,
             };
-            if let Some(Response {
-                result: Ok(output), ..
-            }) = response
-            {
-                return Some(output);
+            match response.map(|response| response.result) {
+                Some(Ok(output)) => return Ok(Some(output)),
+                Some(Err(error)) => has_failed |= !is_temporary(&error),
+                None => {}
             }
         }
-        self.counters.remote_lookup_failures.increment();
-        None
+        if has_failed {
+            break;
+        }
+        sleep(LIVENESS_POLL_INTERVAL).await;
     }
+    Ok(None)
 }
 
-/// Returns the links to the nodes that can serve `partition`, with its leader first.
+fn is_temporary(error: &RegionError) -> bool {
+    matches!(
+        error,
+        RegionError::Unavailable { .. }
+            | RegionError::TimedOut { .. }
+            | RegionError::Overloaded(_)
+            | RegionError::NotLeader { .. }
+            | RegionError::NotHeld(_)
+    )
+}
+
+/// Returns the links to the nodes of a region, with the leader of `partition` first.
 fn candidates(peer: &PeerRegion, partition: PartitionId) -> Vec<Arc<Link>> {
     let mut links = peer.links().to_vec();
-    let is_single_node = links.len() == 1;
-    // A region's only node leads every partition that is not waiting for a resync.
-    links.retain(|link| !is_single_node || link.leads().contains(partition));
     links.sort_by_cached_key(|link| !link.leads().contains(partition));
     links
 }

@@ -6,14 +6,11 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use tokio::time::timeout;
-
 use crate::admission::Admission;
-use crate::admission::pools::Queue;
 use crate::coordinator::execution::barrier;
 use crate::coordinator::executor::Executor;
-use crate::coordinator::regions::{RegionRoute, Regions};
+use crate::coordinator::lookups;
+use crate::coordinator::regions::Regions;
 use crate::model::errors::RegionError;
 use crate::model::idempotency::{Idempotency, Outcome};
 use crate::model::ids::{Key, Namespace, RegionId};
@@ -21,7 +18,7 @@ use crate::model::limits;
 use crate::model::region_list::MemberState;
 use crate::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
 use crate::model::results::QueryResult;
-use crate::model::session::{Consistency, SessionToken};
+use crate::model::session::Consistency;
 use crate::ports::clock::Clock as _;
 
 /// Maximum wait for another region's writes. Allows for three intercontinental round trips.
@@ -100,31 +97,8 @@ impl Retry<'_> {
     /// Waits briefly for the other regions' writes to the partition of `key`, or to all partitions.
     /// Returns the regions whose writes may still be missing.
     pub(crate) async fn catch_up(&self, key: Option<&Key>) -> Vec<RegionId> {
-        let mut regions = self.regions().all();
-        regions.retain(|region| *region != self.executor.identity.region);
-        let waits = regions.into_iter().map(|region| async move {
-            let result = timeout(CATCH_UP_TIMEOUT, self.catch_up_with(region, key)).await;
-            (!matches!(result, Ok(Ok(())))).then_some(region)
-        });
-        join_all(waits).await.into_iter().flatten().collect()
-    }
-
-    async fn catch_up_with(&self, region: RegionId, key: Option<&Key>) -> Result<(), RegionError> {
         let request = barrier(self.namespace, key, CATCH_UP_TIMEOUT);
-        let route = RegionRoute::new(region, "which may have applied an earlier attempt");
-        let permit = self.admission.acquire(Queue::RegionQueries).await;
-        let response = self
-            .regions()
-            .execute_in(&route, &request, CATCH_UP_TIMEOUT)
-            .await?;
-        drop(permit);
-        let mut session = SessionToken::default();
-        session.observe(region, response.result?.session.timestamp(region));
-        let subrequests = self.executor.subrequests(self.admission);
-        let barriers = &self.executor.forwarder.barriers;
-        barriers
-            .acquire(subrequests, &request, region, &session, CATCH_UP_TIMEOUT)
-            .await
+        lookups::catch_up(self.executor, &request, self.admission).await
     }
 
     /// Returns the outcome that this region has stored for a write to `key`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::coordinator::execution::Execution;
+use crate::coordinator::lookups::is_lookup;
 use crate::health::monitor::HealthMonitor;
 use crate::model::errors::RegionError;
 use crate::model::mutation::{self, Mutation};
@@ -73,7 +74,8 @@ impl Staleness {
     /// regions.
     fn staleness_bound(&self, execution: &Execution<'_>) -> Option<(Duration, &'static str)> {
         let request = execution.request;
-        if let Action::Read(Query::Barrier { .. }) = request.action {
+        // Neither returns data to a client.
+        if matches!(request.action, Action::Read(Query::Barrier { .. })) || is_lookup(request) {
             return None;
         }
         if let Some(bound) = request.staleness_max {

@@ -63,6 +63,9 @@ impl HealthChecker {
     /// Samples the node, steps the state machine and returns the result.
     pub fn check(&self) -> HealthReport {
         let now = self.clock.tick();
+        for link in self.peers.links() {
+            link.start_detection(now);
+        }
         self.groups
             .set_full_nodes(&self.monitor.nodes_reporting(DISK_FULL_REASON, now));
         let report = self.monitor.observe(self.identity.region, now, |pause_ms| {

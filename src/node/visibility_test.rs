@@ -30,6 +30,12 @@ async fn new_object_is_found_through_a_hub_from_every_node() {
         }
         assert_read_after_create(ap, eu, &format!("in{index}")).await;
         assert_read_after_create(eu, ap, &format!("out{index}")).await;
+        let target = format!("PUT /photos/once{index}");
+        ap.s3("PUT /photos/starts-a-batch", &[], "").await.expect(200);
+        ap.s3(&target, &[], "first").await.expect(200);
+        send(eu, &target, &[("if-none-match", "*")], "second")
+            .await
+            .expect(412);
     }
     cluster.stop().await;
 }

@@ -28,6 +28,9 @@ pub(crate) const QUARANTINE: Duration = Duration::from_secs(3);
 
 /// Time for this process to read the messages that arrived while it was paused.
 const SILENCE_CONFIRMATION_MS: u64 = 200;
+/// Time to connect despite lost handshake packets, or to elect a leader. Shorter than the default
+/// request timeout, so that a request can continue without the peer afterward.
+const RECOVERY_MS: u64 = 4000;
 
 const AUTH_KEY_MISMATCH: &str = "the peer's auth.key differs from this node's, so access keys created on one node may not \
      work on the other: copy the same file to all nodes and run `atoll config reload`";
@@ -104,6 +107,12 @@ struct Inner {
     last_seen_at: Option<Tick>,
     /// Time of the first call to [`Link::confirm_silence`] since the peer's last message.
     silence_noticed_at: Option<Tick>,
+    /// Time of the first call to [`Link::start_detection`].
+    detecting_since: Option<Tick>,
+    /// End of the last pause of this process that the peer was alive before.
+    resumed_at: Option<Tick>,
+    /// Arrival time of the first message since the connections or the peer's leadership changed.
+    stable_since: Option<Tick>,
     suspicion: FailureDetector,
     clock: ClockOffsets,
     certificate_expires: Option<SystemTime>,
@@ -167,6 +176,9 @@ impl Link {
             last_ping: None,
             last_seen_at: None,
             silence_noticed_at: None,
+            detecting_since: None,
+            resumed_at: None,
+            stable_since: None,
             suspicion: FailureDetector::new(heartbeat_ms),
             clock: ClockOffsets::default(),
             certificate_expires: None,
@@ -239,6 +251,7 @@ impl Link {
         }
         if let Some(closed) = std::mem::replace(&mut inner.outbound, connection) {
             inner.past_traffic += closed.traffic();
+            inner.stable_since = None;
         }
     }
 
@@ -258,6 +271,7 @@ impl Link {
         let id = inner.next_inbound_id;
         inner.next_inbound_id += 1;
         inner.inbound.push((id, connection));
+        inner.stable_since = None;
         Some(id)
     }
 
@@ -358,6 +372,7 @@ impl Link {
         let mut inner = self.inner.lock();
         inner.last_seen_at = Some(now);
         inner.silence_noticed_at = None;
+        inner.stable_since.get_or_insert(now);
         inner.suspicion.on_heartbeat(now);
     }
 
@@ -380,7 +395,37 @@ impl Link {
     /// Excludes time during which this process was paused from failure detection, so that the peer
     /// is not wrongly suspected.
     pub fn discount_pause(&self, pause_ms: u64, now: Tick) {
-        self.inner.lock().suspicion.discount_pause(pause_ms, now);
+        let was_alive = self.is_reachable(now, pause_ms.saturating_add(RECOVERY_MS));
+        let mut inner = self.inner.lock();
+        inner.suspicion.discount_pause(pause_ms, now);
+        if was_alive {
+            inner.resumed_at = Some(now);
+        }
+    }
+
+    /// Records that this node is running, so that messages are expected. Later calls have no effect.
+    pub(crate) fn start_detection(&self, now: Tick) {
+        self.inner.lock().detecting_since.get_or_insert(now);
+    }
+
+    /// Returns whether the start or a pause of this process can explain missing messages.
+    pub(super) fn is_reconnecting(&self, now: Tick) -> bool {
+        self.start_detection(now);
+        let inner = self.inner.lock();
+        let since = match inner.last_seen_at {
+            Some(_) => inner.resumed_at,
+            None => inner.detecting_since,
+        };
+        since.is_some_and(|at| now.millis_since(at) < RECOVERY_MS)
+    }
+
+    /// Returns whether the peer has just failed, connected, or gained or lost leadership.
+    pub(super) fn has_just_changed(&self, now: Tick, timeout_ms: u64) -> bool {
+        if !self.is_reachable(now, timeout_ms) {
+            return self.is_reachable(now, RECOVERY_MS);
+        }
+        let stable_since = self.inner.lock().stable_since;
+        stable_since.is_none_or(|at| now.millis_since(at) < RECOVERY_MS)
     }
 
     /// Returns whether a message from the peer arrived within the last `timeout_ms`.
@@ -458,6 +503,9 @@ impl Inner {
     fn set_leads(&mut self, leads: Arc<LeadershipClaim>) -> bool {
         let is_new = self.leads != leads;
         self.leads = leads;
+        if is_new {
+            self.stable_since = None;
+        }
         is_new
     }
 

@@ -68,6 +68,22 @@ fn silence_is_confirmed_only_after_queued_messages_could_be_read() {
 }
 
 #[test]
+fn start_and_pause_excuse_silence_for_a_limited_time() {
+    let at = Tick::from_millis;
+    let link = new_link();
+    link.start_detection(at(1000));
+    assert!(link.is_reconnecting(at(4999)));
+    assert!(!link.is_reconnecting(at(5000)));
+    link.on_message(at(10_000));
+    link.discount_pause(20_000, at(30_000));
+    assert!(link.is_reconnecting(at(33_999)));
+    assert!(!link.is_reconnecting(at(34_000)));
+    // The peer was already down before this pause.
+    link.discount_pause(5000, at(50_000));
+    assert!(!link.is_reconnecting(at(50_000)));
+}
+
+#[test]
 fn quarantine_reason_survives_connection_changes() {
     let link = new_link();
     let status = |millis| {

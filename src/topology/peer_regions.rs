@@ -26,6 +26,8 @@ const MISSED_HEARTBEATS_MAX: u32 = 5;
 /// Minimum time without a message after which requests avoid a node. With a short heartbeat
 /// interval, a single retransmission can outlast several heartbeats.
 const UNRESPONSIVE_MS_MIN: u64 = 1500;
+/// Number of round trips by which repeated packet loss can delay a heartbeat.
+const RETRANSMISSION_ROUND_TRIPS: u32 = 4;
 
 /// The region list and the remote regions of one epoch.
 pub struct PeerEpoch {
@@ -215,10 +217,37 @@ impl PeerRegions {
         link.outbound().is_some() && link.is_reachable(self.clock.tick(), timeout_ms)
     }
 
-    /// Like [`Self::is_responsive`], but also true briefly after a node is first found unresponsive.
-    /// After a pause of this process, every node appears unresponsive until its messages are read.
+    /// Like [`Self::is_responsive`], but for callers that must not skip a healthy node. Tolerates
+    /// repeated packet loss, and messages that are still unread after a pause of this process.
     pub fn may_respond(&self, link: &Link) -> bool {
-        self.is_responsive(link) || (link.outbound().is_some() && !link.confirm_silence(self.clock.tick()))
+        let Some(connection) = link.outbound() else {
+            return false;
+        };
+        let now = self.clock.tick();
+        let retransmissions = connection.round_trip() * RETRANSMISSION_ROUND_TRIPS;
+        let delay_ms = u64::try_from(retransmissions.as_millis()).unwrap_or(u64::MAX);
+        let timeout_ms = self.timeout_ms.max(UNRESPONSIVE_MS_MIN) + delay_ms.min(UNRESPONSIVE_MS_MIN);
+        link.is_reachable(now, timeout_ms) || !link.confirm_silence(now)
+    }
+
+    /// Returns `false` if a region is known to be unable to serve `partition`: its links are paused,
+    /// or it has no responsive leader and neither a reconnection nor an election explains that.
+    pub fn may_serve(&self, peer: &PeerRegion, partition: PartitionId) -> bool {
+        let now = self.clock.tick();
+        let timeout_ms = self.timeout_ms.max(UNRESPONSIVE_MS_MIN);
+        let mut is_alive = false;
+        let mut has_changed = false;
+        let mut is_undecided = false;
+        for link in peer.links() {
+            if link.leads().contains(partition) && self.may_respond(link) {
+                return true;
+            }
+            let is_reachable = link.is_reachable(now, timeout_ms);
+            is_alive |= is_reachable;
+            has_changed |= link.has_just_changed(now, timeout_ms);
+            is_undecided |= link.is_reconnecting(now) || !(is_reachable || link.confirm_silence(now));
+        }
+        !peer.is_paused_at_either_end() && (is_undecided || (is_alive && has_changed))
     }
 
     /// Returns whether a region has no responsive node.

@@ -1,6 +1,6 @@
-//! Operations on many keys overlap their round trips to other regions, and report every key.
+//! Operations on many keys report every key. `simulate --round-trips` counts their round trips.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 
@@ -35,7 +35,7 @@ async fn put_all(region: &Region, paths: impl Iterator<Item = String>) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deletes 5,000 objects over an emulated WAN"]
-async fn bulk_delete_overlaps_round_trips_in_every_kind_of_bucket() {
+async fn bulk_delete_reports_every_key_in_every_kind_of_bucket() {
     let (cluster, _wan) = Cluster::start_over_wan(&all_links("round_trip_ms = 200")).await;
     let home = cluster.us();
     for (bucket, settings, condition) in [
@@ -77,14 +77,7 @@ async fn bulk_delete_overlaps_round_trips_in_every_kind_of_bucket() {
         let body = format!("<Delete>{}</Delete>", objects.concat());
         cluster.converged().await;
 
-        let started = Instant::now();
         let result = s3(cluster.ap(), "POST", &format!("{bucket}?delete"), &body).await;
-        // One round trip per key would take 200 s. The limit allows for an unoptimized binary.
-        assert!(
-            started.elapsed() < Duration::from_secs(40),
-            "{bucket}: {:?}",
-            started.elapsed()
-        );
         assert_eq!(elements(&result, "Code"), ["PreconditionFailed"], "{bucket}");
         assert_eq!(elements(&result, "Key")[..999], keys[1..], "{bucket}");
         let remaining = s3(cluster.ap(), "GET", &versions, "").await;

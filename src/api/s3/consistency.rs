@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::http::{HeaderMap, Method};
+use axum::http::HeaderMap;
 use s3s::dto::{Tag, Tagging};
 use s3s::{S3Error, S3ErrorCode};
 
@@ -20,14 +20,14 @@ use crate::model::errors::RegionError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
 use crate::model::policy::Permission;
-use crate::model::request::{Action, Query, Request};
+use crate::model::request::{Action, Precondition, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 
 const LEVEL_TAG: &str = "atoll:consistency";
 const READ_AFTER_CREATE_TAG: &str = "atoll:read-after-create";
 
-/// Timeout for the read that precedes a delete. A staleness bound must not delay writes for long.
+/// Timeout for the read that precedes a write. If it expires, the object counts as missing.
 const PRESENCE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Parses the `Atoll-Consistency` header.
@@ -183,7 +183,7 @@ impl Call {
         if !is_miss(read, &result) || !lookups.applies(&read.namespace, read.consistency) {
             return Ok(result);
         }
-        Ok(lookups.find(read, admission).await?.unwrap_or(result))
+        Ok(lookups.find(read, None, admission).await?.unwrap_or(result))
     }
 
     /// Queries the other regions for a missing bucket, at most once per request.
@@ -201,16 +201,28 @@ impl Call {
 
     /// Catches up with the other regions, unless this request has already done so.
     pub(super) async fn catch_up_once(&self, bucket: &Namespace, admission: &Admission) {
-        let catch_up = || Box::pin(self.api.lookups.catch_up(bucket, admission));
+        let catch_up = || Box::pin(self.api.lookups.find_all(bucket, admission));
         self.caught_up.get_or_init(catch_up).await;
     }
 
     /// Tries to fetch an object that a write is about to delete or compare, unless this region has it.
     /// The write then follows the object's creation, even if the creating region's clock is ahead.
-    pub(super) async fn pull_if_missing(&self, bucket: &OpenBucket, key: &Key) {
+    ///
+    /// # Errors
+    /// Fails if the write has a `condition` and the lookup is inconclusive.
+    pub(super) async fn pull_if_missing(
+        &self,
+        bucket: &OpenBucket,
+        key: &Key,
+        condition: &Precondition,
+    ) -> Result<(), RegionError> {
         let lookups = &self.api.lookups;
-        if !lookups.applies(&bucket.name, self.level()) || self.caught_up.initialized() {
-            return;
+        let config = self.api.namespaces.get(&bucket.name);
+        if config.writes_at_home
+            || !lookups.applies(&bucket.name, self.level())
+            || self.caught_up.initialized()
+        {
+            return Ok(());
         }
         let admission = &self.authorized().admission;
         let query = ObjectQuery::Version {
@@ -225,15 +237,21 @@ impl Call {
             ..Request::new(bucket.name.clone(), Action::Read(Query::Objects(query)))
         };
         let local = Box::pin(lookups.executor.execute(&read, admission)).await.result;
-        if !local.is_ok_and(|output| is_miss(&read, &output.value)) {
-            return;
+        if local.is_ok_and(|output| !is_miss(&read, &output.value)) {
+            return Ok(());
         }
         // DeleteObjects catches up once for all of its keys.
-        if self.head.method == Method::POST {
-            return self.catch_up_once(&bucket.name, admission).await;
+        if self.bulk_deadline.get().is_some() {
+            self.catch_up_once(&bucket.name, admission).await;
+            return Ok(());
         }
         read.timeout = self.api.settings.write_timeout;
-        // On failure, the write is concurrent with the creation, as it is during a partition.
-        let _ = lookups.find(&read, admission).await;
+        if *condition != Precondition::None {
+            // The home region evaluates the condition against its own objects.
+            return lookups.find(&read, config.home_region, admission).await.map(drop);
+        }
+        // On failure, the delete is concurrent with the creation, as it is during a partition.
+        let _ = lookups.find(&read, None, admission).await;
+        Ok(())
     }
 }

@@ -138,8 +138,8 @@ pub(super) async fn write_version(
     before: impl IntoIterator<Item = (Precondition, Operation)>,
 ) -> Result<Written, S3Error> {
     check_version(&version)?;
-    if version.is_delete_marker || matches!(condition, Precondition::Exists | Precondition::Matches(_)) {
-        Box::pin(call.pull_if_missing(bucket, key)).await;
+    if version.is_delete_marker || condition != Precondition::None {
+        Box::pin(call.pull_if_missing(bucket, key, &condition)).await?;
     }
     let put = Operation::PutObject {
         version: Arc::new(version),

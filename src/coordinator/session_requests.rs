@@ -59,6 +59,10 @@ impl<'a> SessionRequest<'a> {
                 PartitionScope::All | PartitionScope::Subset(_) => None,
             },
         };
+        if !request.accesses_records() {
+            // Settings do not depend on the session's writes.
+            request.session = SessionToken::default();
+        }
         if request.session.is_empty() {
             return Some(session);
         }
@@ -100,16 +104,19 @@ impl<'a> SessionRequest<'a> {
                 output.session.merge(&self.received);
                 output.session.footprint = footprint;
             }
-            // The response does not always identify the region that committed, so the new
-            // timestamps apply to all partitions.
+            // The response does not always identify the region that committed, so every region in
+            // the issued token counts as a server.
             Err(RegionError::TimedOut {
                 committed: Committed::Locally { session, .. },
                 ..
             }) => {
                 if let Ok(issued) = sessions.decode_session(session) {
                     let mut token = self.received;
-                    token.footprint = self.footprint;
                     token.merge(&issued);
+                    token.footprint = self.footprint;
+                    for (server, timestamp) in issued.iter() {
+                        token.footprint.observe((server, self.partition), timestamp);
+                    }
                     *session = sessions.encode_session(&token);
                 }
             }

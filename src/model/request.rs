@@ -175,7 +175,7 @@ impl Request {
     #[must_use]
     pub fn needs_footprint(&self) -> bool {
         self.is_read()
-            && self.accesses_records()
+            && (self.accesses_records() || matches!(self.action, Action::Read(Query::Namespaces(_))))
             && !matches!(self.action, Action::Read(Query::Barrier { .. }))
             && (!self.session.is_empty() || self.partition_key().is_none())
     }

@@ -41,6 +41,19 @@ async fn reads_and_listings_depend_only_on_the_writes_in_each_partition() {
     let written = sessions.decode_session(&token).unwrap();
     send(us, &mut token, "GET", "/old").await;
     send(us, &mut token, "GET", "").await;
+    for (target, body) in [
+        ("PUT /v1/data/other", r#"{"quota_records": 9}"#),
+        ("GET /v1/data", ""),
+        ("GET /v1/data/shop", ""),
+    ] {
+        let response = us
+            .request(target, &[("atoll-session", token.as_str())], body)
+            .await;
+        response
+            .expect(200)
+            .header("atoll-session")
+            .clone_into(&mut token);
+    }
     let forwarded = cluster.node("eu-1").get("strong", REGISTERS).await.expect(200);
     for text in [token.as_str(), forwarded.header("atoll-session")] {
         let footprint = sessions.decode_session(text).unwrap().footprint;

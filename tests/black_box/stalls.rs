@@ -178,6 +178,15 @@ async fn crashed_region_blocks_only_the_partitions_of_unreplicated_writes() {
     for number in 0..40 {
         assert_eq!(send(cluster.us(), token, "GET", &format!("/{number}")).await, 404);
     }
+    let headers = [
+        ("atoll-session", token.as_str()),
+        ("atoll-consistency", "global_quorum"),
+        ("atoll-timeout-ms", "2000"),
+    ];
+    let path = format!("{REGISTERS}/lost");
+    let unconfirmed = cluster.us().try_call("PUT", &path, &headers, Vec::new()).await;
+    let problem = unconfirmed.unwrap().expect(504).json();
+    problem["session"].as_str().unwrap().clone_into(token);
     cluster.us().kill();
     assert_eq!(send(cluster.eu(), token, "GET", "/replicated").await, 200);
     assert_eq!(send(cluster.eu(), token, "PUT", "/new").await, 204);

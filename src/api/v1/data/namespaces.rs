@@ -25,6 +25,7 @@ use crate::api::state::DataApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::v1::data::idempotency::request_idempotency;
 use crate::api::v1::data::placed::{self, Inventory};
+use crate::api::v1::data::request::start_session;
 use crate::api::v1::data::response::token_header;
 use crate::catalog::authorizer::PolicyBudget;
 use crate::model::binding::location_name;
@@ -450,7 +451,14 @@ async fn execute(
     data_headers: &DataHeaders,
     request: &Request,
 ) -> Response<Body> {
-    let response = api.executor.execute(request, &http.admission()).await;
+    let admission = http.admission();
+    let mut attempt = Box::new(request.clone());
+    attempt.session.clone_from(&data_headers.session);
+    let session = start_session(api, http, &mut attempt, &admission).await;
+    let mut response = api.executor.execute(&attempt, &admission).await;
+    if let Some(session) = session {
+        session.finish(&mut response);
+    }
     let rendered = match response.result {
         Ok(output) => render(api, http, data_headers, request, output.value, &output.session).await,
         Err(error) => Err(error),

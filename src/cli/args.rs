@@ -129,12 +129,16 @@ pub(crate) struct IdempotencyArgs {
 impl IdempotencyArgs {
     /// Returns the given idempotency key, or generates a random one.
     pub(crate) fn key(self) -> String {
-        // `RandomState` is seeded randomly per process and differs on each use. With 128 bits,
-        // collisions are negligible.
-        let random = || RandomState::new().build_hasher().finish();
-        self.idempotency_key
-            .unwrap_or_else(|| format!("atoll-{:016x}{:016x}", random(), random()))
+        self.idempotency_key.unwrap_or_else(random_key)
     }
+}
+
+/// Generates a key that identifies all attempts of one write.
+pub(crate) fn random_key() -> String {
+    // `RandomState` is seeded randomly per process and differs on each use. With 128 bits,
+    // collisions are negligible.
+    let random = || RandomState::new().build_hasher().finish();
+    format!("atoll-{:016x}{:016x}", random(), random())
 }
 
 /// Converts a client error. If the write's outcome is unknown, attaches the idempotency key needed

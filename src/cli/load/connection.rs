@@ -1,7 +1,7 @@
 //! Worker for one connection of `atoll load`. Each worker sends its records sequentially and
 //! retries transient failures.
 //!
-//! Retries are safe because every record is written idempotently.
+//! A retry writes the same value again. Records carry no idempotency keys (decision 0105).
 
 use std::sync::Arc;
 use std::time::Instant;

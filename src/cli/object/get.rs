@@ -113,7 +113,7 @@ async fn get_all(
             return Ok(TransferredObject::unchanged(from, object.size));
         };
         let head = transfer
-            .with_retries(0, async |_| transfer.s3.head(from).await)
+            .with_retries(0, async |s3, _| s3.head(from).await)
             .await?;
         match head {
             Some(head) => transfer.get_file(from, &head, &path).await,
@@ -192,8 +192,8 @@ impl Transfer<'_> {
         let offsets = (downloaded.bytes()..head.size).step_by(PART_BYTES);
         let fetching = offsets.map(move |start| async move {
             let end = head.size.min(start + limits::OBJECT_PART_BYTES);
-            self.with_retries(end - start, async |transferred| {
-                self.s3
+            self.with_retries(end - start, async |s3, transferred| {
+ s3
                     .get_range(from, &head.etag, start..end, Some(transferred))
                     .await
             })

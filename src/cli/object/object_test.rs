@@ -188,3 +188,28 @@ async fn download_resumes_and_is_verified_before_rename() {
     transfer.get_file(&name(), &head, &path).await.unwrap();
     assert!(std::fs::read(&path).unwrap() == bytes);
 }
+
+#[tokio::test]
+async fn attempts_of_a_request_share_an_invocation_id() {
+    type Received = Arc<Mutex<Vec<HeaderMap>>>;
+    async fn fail_second(State(received): State<Received>, headers: HeaderMap) -> StatusCode {
+        let mut received = received.lock();
+        received.push(headers);
+        match received.len() {
+            2 => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::OK,
+        }
+    }
+    let received = Received::default();
+    let router = Router::new().fallback(fail_second).with_state(Arc::clone(&received));
+    let url = fake_node::start(router).await;
+    let s3 = S3Client::new(url, &RequestOptions::for_test(), BearerKey::anonymous()).unwrap();
+    let transfer = Transfer::new(&s3, 1, false);
+    for _ in 0..2 {
+        transfer.with_retries(0, async |s3, _| s3.delete(&name()).await).await.unwrap();
+    }
+    let received = received.lock();
+    let ids: Vec<_> = received.iter().map(|headers| &headers["amz-sdk-invocation-id"]).collect();
+    assert!(ids[0] != ids[1] && ids[1] == ids[2], "{ids:?}");
+    assert_eq!(received[2]["amz-sdk-request"], "attempt=2");
+}

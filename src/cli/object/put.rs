@@ -138,7 +138,7 @@ impl Transfer<'_> {
     /// storage class.
     async fn is_uploaded(&self, file: &LocalFile, options: &ObjectOptions) -> Result<bool, CliError> {
         let head = self
-            .with_retries(0, async |_| self.s3.head(&file.object).await)
+            .with_retries(0, async |s3, _| s3.head(&file.object).await)
             .await?;
         let has_class = |head: &ObjectHead| {
             let class = head
@@ -171,9 +171,9 @@ impl Transfer<'_> {
         let bytes = first.len() as u64;
         if first.len() < part_bytes || size == Some(bytes) {
             let checksum = Checksum::new(CRC64NVME, &first).to_base64();
-            self.write(options, bytes, async |transferred| {
+            self.write(options, bytes, async |s3, transferred| {
                 let (body, transferred) = (first.clone(), Some(transferred));
-                self.s3.put(object, body, &checksum, options, transferred).await
+                s3.put(object, body, &checksum, options, transferred).await
             })
             .await?;
             return Ok(TransferredObject::new(object, bytes));
@@ -187,8 +187,8 @@ impl Transfer<'_> {
         let whole = sent.iter().fold(empty, |whole, (_, part)| whole.combine(*part));
         let parts: Vec<Part> = sent.into_iter().map(|(part, _)| part).collect();
         let (id, checksum) = (&upload.id, whole.to_base64());
-        self.write(options, 0, async |_| {
-            self.s3
+        self.write(options, 0, async |s3, _| {
+ s3
                 .complete_upload(object, id, &parts, &checksum, options)
                 .await
         })
@@ -197,18 +197,18 @@ impl Transfer<'_> {
     }
 
     /// Sends the request that creates the object, with a payload of `bytes` bytes. A create-only
-    /// request is not retried, because the retry could conflict with the object that the first
-    /// attempt created.
+    /// request is not retried, because below feature level 3 the retry could conflict with the
+    /// object that the first attempt created.
     async fn write<T>(
         &self,
         options: &ObjectOptions,
         bytes: u64,
-        attempt: impl AsyncFn(Arc<AtomicU64>) -> Result<T, ClientError>,
+        attempt: impl AsyncFn(S3Client, Arc<AtomicU64>) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         if !options.if_absent {
             return self.with_retries(bytes, attempt).await;
         }
-        let response = attempt(self.progress.track_request()).await?;
+        let response = attempt(self.s3.clone(), self.progress.track_request()).await?;
         self.progress.add(bytes);
         Ok(response)
     }
@@ -236,24 +236,24 @@ impl<'a> Upload<'a> {
         first: &[u8],
         options: &ObjectOptions,
     ) -> Result<Self, CliError> {
-        let (s3, first) = (transfer.s3, Checksum::new(CRC64NVME, first).to_base64());
+        let first = Checksum::new(CRC64NVME, first).to_base64();
         let upload = |id, existing_parts| Self {
             transfer,
             object,
             id,
             existing_parts,
         };
-        let ids = transfer.with_retries(0, async |_| s3.uploads(object).await).await;
+        let ids = transfer.with_retries(0, async |s3, _| s3.uploads(object).await).await;
         // Start a new upload if listing fails, for example because it is not permitted.
         for id in ids.unwrap_or_default() {
             let existing_parts = transfer
-                .with_retries(0, async |_| s3.parts(object, &id).await)
+                .with_retries(0, async |s3, _| s3.parts(object, &id).await)
                 .await?;
             if existing_parts.iter().any(|part| part_matches(part, 1, &first)) {
                 return Ok(upload(id, existing_parts));
             }
         }
-        let created = transfer.with_retries(0, async |_| s3.create_upload(object, options).await);
+        let created = transfer.with_retries(0, async |s3, _| s3.create_upload(object, options).await);
         Ok(upload(created.await?, Vec::new()))
     }
 
@@ -270,9 +270,8 @@ impl<'a> Upload<'a> {
             progress.add(size);
             return Ok((existing.clone(), checksum));
         }
-        let sending = self.transfer.with_retries(size, async |transferred| {
+        let sending = self.transfer.with_retries(size, async |s3, transferred| {
             let (part, body) = ((self.id.as_str(), number), bytes.clone());
-            let s3 = self.transfer.s3;
             s3.put_part(self.object, part, body, &text, Some(transferred))
                 .await
         });

@@ -15,7 +15,7 @@ use crate::cli::client::s3::{ObjectName, S3Client};
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::object::progress::Progress;
-use crate::cli::{backoff, limits, text};
+use crate::cli::{args, backoff, limits, text};
 
 /// Result of transferring one object.
 #[derive(Debug, Serialize)]
@@ -102,15 +102,17 @@ impl<'a> Transfer<'a> {
     }
 
     /// Runs a request that transfers `bytes` bytes. Transient failures are retried only after some
-    /// request has succeeded. The request must be idempotent.
+    /// request has succeeded. `attempt` must use the client that it receives.
     pub(super) async fn with_retries<T>(
         &self,
         bytes: u64,
-        attempt: impl AsyncFn(Arc<AtomicU64>) -> Result<T, ClientError>,
+        attempt: impl AsyncFn(S3Client, Arc<AtomicU64>) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
+        let invocation = args::random_key();
         let mut retry = 0;
         loop {
-            let result = attempt(self.progress.track_request()).await;
+            let s3 = self.s3.for_attempt(&invocation, retry + 1)?;
+let result = attempt(s3, self.progress.track_request()).await;
             match result {
                 Err(error)
                     if error.is_temporary()

@@ -19,7 +19,7 @@ use hyper::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 
 use super::{
-    BufferedResponse, Client, ClientError, DescribeOperation, Problem, Request, RequestPath, retry_after,
+    BufferedResponse, Client, ClientError, DescribeOperation, Problem, Request, RequestPath, insert_header, retry_after,
 };
 use crate::auth::sigv4;
 use crate::cli::client::credentials;
@@ -123,6 +123,16 @@ impl S3Client {
     /// Creates a client for `/v1/s3` on the HTTP port, for logins that cannot sign S3 requests.
     pub(crate) fn through_gateway(client: Client) -> Self {
         Self { client, key: None }
+    }
+
+    /// Returns a client that identifies its request as the AWS SDKs do, so that the server applies
+    /// the attempts of `invocation` once. Attempts are numbered from 1.
+    pub(crate) fn for_attempt(&self, invocation: &str, number: u32) -> Result<Self, ClientError> {
+        let mut s3 = self.clone();
+        let headers = &mut s3.client.headers;
+        insert_header(headers, "amz-sdk-invocation-id", Some(invocation))?;
+        insert_header(headers, "amz-sdk-request", Some(&format!("attempt={number}")))?;
+        Ok(s3)
     }
 
     pub(crate) async fn buckets(&self) -> Result<Vec<Bucket>, ClientError> {

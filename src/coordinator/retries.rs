@@ -7,10 +7,12 @@
 use std::time::Duration;
 
 use crate::admission::Admission;
+use crate::admission::pools::Queue;
 use crate::coordinator::execution::barrier;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::lookups;
-use crate::coordinator::regions::Regions;
+use crate::coordinator::regions::{RegionRoute, Regions};
+use crate::model::access::Principal;
 use crate::model::errors::RegionError;
 use crate::model::idempotency::{Idempotency, Outcome};
 use crate::model::ids::{Key, Namespace, RegionId};
@@ -23,6 +25,9 @@ use crate::ports::clock::Clock as _;
 
 /// Maximum wait for another region's writes. Allows for three intercontinental round trips.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum wait for another region to look up an outcome. Allows for several retransmissions.
+const OUTCOME_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The retry of a write to a namespace.
 pub(crate) struct Retry<'a> {
@@ -37,11 +42,11 @@ impl Retry<'_> {
     }
 
     /// Makes the outcome of an earlier attempt available to `request`. `earlier` is the region that
-    /// received that attempt, if the client has reported it. `catching_up` runs [`Self::catch_up`],
+    /// received that attempt, if that region is known. `catching_up` runs [`Self::catch_up`],
     /// and is awaited only if necessary.
     ///
     /// # Errors
-    /// Reports an unknown outcome if the write must not be repeated, and a region that is likely to
+    /// Reports an unknown outcome if the write must not be repeated, and a region that may
     /// have executed it is unreachable.
     pub(crate) async fn prepare(
         &self,
@@ -67,6 +72,7 @@ impl Retry<'_> {
         if is_for_home && deposed.is_none() {
             return Ok(());
         }
+        let missing = catching_up.await;
         let is_required = |region: &RegionId| {
             if is_for_home {
                 return deposed == Some(*region);
@@ -74,12 +80,84 @@ impl Retry<'_> {
             let is_leaving = self.regions().peers.list().state(region) == Some(MemberState::Leaving);
             transaction.has_explicit_key() && (earlier == Some(*region) || is_leaving)
         };
-        let Some(region) = catching_up.await.into_iter().find(is_required) else {
+        let can_run_anywhere = !is_for_home && request.region.is_none();
+        let suspect = if earlier.is_none() && can_run_anywhere && transaction.replaces_values() {
+            Box::pin(self.find_possible_executor(&missing, &write.key, keyed)).await
+        } else {
+            missing.into_iter().find(is_required)
+        };
+        let Some(region) = suspect else {
             return Ok(());
         };
         match self.stored_outcome(&write.key, keyed.clone()).await {
             Ok(Some(_)) => Ok(()),
             _ => Err(unknown_outcome(region)),
+        }
+    }
+
+    /// Returns a region in `missing` that may have executed an earlier attempt. A region that only
+    /// lags can confirm that it has no outcome, so a replication backlog does not block retries.
+    async fn find_possible_executor(
+        &self,
+        missing: &[RegionId],
+        key: &Key,
+        keyed: &Idempotency,
+    ) -> Option<RegionId> {
+        for &region in missing {
+            if self.is_recent_primary(region) && !self.has_no_outcome(region, key, keyed).await {
+                return Some(region);
+            }
+        }
+        None
+    }
+
+    /// Returns whether `region` executes writes and was reachable within the retry window. The
+    /// window limits the time for which a failed region blocks retries elsewhere.
+    fn is_recent_primary(&self, region: RegionId) -> bool {
+        let peers = &self.regions().peers;
+        let now = self.executor.writer.clock.tick();
+        let links = peers.region(&region).into_iter().flat_map(|peer| peer.links());
+        let last_contact = links.filter_map(|link| link.last_seen_at()).max();
+        let is_recent =
+            last_contact.is_some_and(|at| now.millis_since(at) < limits::RETRY_WINDOW_SECONDS * 1000);
+        is_recent && peers.secondary_of(region).is_none()
+    }
+
+    /// Returns whether `region` confirms that it has no outcome for a write to `key`.
+    async fn has_no_outcome(&self, region: RegionId, key: &Key, keyed: &Idempotency) -> bool {
+        let regions = self.regions();
+        if regions
+            .peers
+            .region(&region)
+            .is_none_or(|peer| regions.peers.is_down(peer))
+        {
+            return false;
+        }
+        let request = Request {
+            // Other regions reject `Principal::Store`.
+            principal: Principal::Operator,
+            ..self.outcome_lookup(region, key, keyed.clone())
+        };
+        let route = RegionRoute::new(region, "which may have applied an earlier attempt");
+        let _permit = self.admission.acquire(Queue::RegionQueries).await;
+        let response = regions.execute_in(&route, &request, OUTCOME_LOOKUP_TIMEOUT).await;
+        let result = response
+            .and_then(|response| response.result)
+            .map(|output| output.value);
+        matches!(result, Ok(QueryResult::Written(written)) if written.pinned_region().is_some())
+    }
+
+    /// Builds a request that returns the outcome stored in `region`, or else a pin to that region.
+    fn outcome_lookup(&self, region: RegionId, key: &Key, mut keyed: Idempotency) -> Request {
+        keyed.pin_to = Some(Box::new(region));
+        // The write only selects the partition, and is never executed.
+        let operation = Operation::DeleteFlag;
+        let write = WriteRequest::new(self.namespace.clone(), key.clone(), Precondition::None, operation);
+        let mut transaction = Transaction::single(write);
+        transaction.idempotency = Some(keyed);
+        Request {
+            consistency: Some(Consistency::LocalQuorum),
+            ..Request::new(self.namespace.clone(), Action::Write(transaction))
         }
     }
 
@@ -90,7 +168,7 @@ impl Retry<'_> {
         let takeover = namespaces.read(self.namespace, |config| config.takeover.clone())?;
         let moved_at = namespaces.home_version(self.namespace)?.hlc.wall();
         let window = Duration::from_secs(limits::RETRY_WINDOW_SECONDS);
-        let is_recent = self.executor.writer.clock.now() < moved_at.plus(window);
+        let is_recent = self.executor.writer.clock.passed_time() < moved_at.plus(window);
         (is_recent && takeover.needs?.is_empty()).then_some(takeover.from)
     }
 
@@ -109,15 +187,9 @@ impl Retry<'_> {
     pub(crate) async fn stored_outcome(
         &self,
         key: &Key,
-        mut keyed: Idempotency,
+        keyed: Idempotency,
     ) -> Result<Option<Outcome>, RegionError> {
-        keyed.pin_to = Some(Box::new(self.executor.identity.region));
-        // The write only selects the partition, and is never executed.
-        let operation = Operation::DeleteFlag;
-        let write = WriteRequest::new(self.namespace.clone(), key.clone(), Precondition::None, operation);
-        let mut transaction = Transaction::single(write);
-        transaction.idempotency = Some(keyed);
-        let mut request = Request::new(self.namespace.clone(), Action::Write(transaction));
+        let mut request = self.outcome_lookup(self.executor.identity.region, key, keyed);
         // A replayed success must be as durable as the namespace requires.
         request.consistency = None;
         if self.executor.effective_level(&request) != Some(Consistency::GlobalQuorum) {

@@ -267,8 +267,8 @@ impl Settings {
             reserving.await?;
         }
         if !writes.is_empty() {
-            // A retry with the same idempotency key would only return the recorded conflict again.
-            let can_repeat = change.bucket.is_some() && idempotency.is_none();
+            // With an explicit idempotency key, repeating would only return the recorded conflict.
+            let can_repeat = change.bucket.is_some() && idempotency.iter().all(Idempotency::is_implicit);
             match store_settings(writes, idempotency, subrequests).await {
                 Err(RegionError::Conflict(_)) if can_repeat => return Ok(None),
                 stored => stored?,

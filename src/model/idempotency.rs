@@ -114,6 +114,14 @@ pub struct Idempotency {
     pub pin_to: Option<Box<RegionId>>,
 }
 
+impl Idempotency {
+    /// Returns whether the key is [implicit](IdempotencyKey::implicit).
+    #[must_use]
+    pub fn is_implicit(&self) -> bool {
+        self.scope.key.is_implicit()
+    }
+}
+
 /// Identifies a stored outcome within a partition. Idempotency keys are scoped to a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IdempotencyScope {

@@ -110,7 +110,18 @@ async fn sdk_retries_return_the_original_outcome() {
         call.attempt(1, us).await.expect(status);
         call.attempt(2, eu).await.expect(status);
     }
+
+    // The outcome stays unknown while the first region is isolated. New calls are not affected.
+    eu.pause_all().await;
+    let isolated = sdk("PUT shop/isolated", &[], "a");
+    let first = isolated.attempt(1, eu).await.expect(200);
+    isolated.attempt(2, us).await.expect(503);
+    isolated.attempt(3, eu).await.expect(200);
+    sdk("PUT shop/new", &[], "a").attempt(1, us).await.expect(200);
+    eu.resume_all().await;
     cluster.converged().await;
+    let replayed = isolated.attempt(4, us).await.expect(200);
+    assert_eq!(replayed.header(VERSION), first.header(VERSION));
     cluster.stop_and_verify().await;
 }
 

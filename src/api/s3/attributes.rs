@@ -78,15 +78,13 @@ fn parts_page(
     let parts: Vec<ObjectPart> = parts
         .map(|(number, size)| {
             let sums = checksums::to_dto(&checksums::for_part(&version.checksums, number));
-            ObjectPart {
-                checksum_crc32: sums.checksum_crc32,
-                checksum_crc32c: sums.checksum_crc32c,
-                checksum_crc64nvme: sums.checksum_crc64nvme,
-                checksum_sha1: sums.checksum_sha1,
-                checksum_sha256: sums.checksum_sha256,
-                part_number: Some(number),
-                size: i64::try_from(*size).ok(),
-            }
+            checksums::with_checksums!(
+                sums,
+                ObjectPart {
+                    part_number: Some(number),
+                    size: i64::try_from(*size).ok(),
+                }
+            )
         })
         .collect();
     let last = parts.last().and_then(|part| part.part_number).unwrap_or(after);

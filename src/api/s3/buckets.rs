@@ -64,6 +64,8 @@ impl Call {
         level: Option<Consistency>,
         change: BucketChange,
     ) -> Request {
+        let is_update = matches!(change, BucketChange::Change { .. });
+        let idempotency = self.settings_idempotency(bucket).filter(|_| is_update);
         let change = NamespaceChange {
             home_region: home.map(Some),
             default_consistency: level.map(|level| level.name().to_owned()),
@@ -72,7 +74,7 @@ impl Call {
             bucket: Some(Box::new(change)),
             ..NamespaceChange::default()
         };
-        Request::new(bucket.clone(), Action::Configure(change, None))
+        Request::new(bucket.clone(), Action::Configure(change, idempotency))
     }
 
     /// Creates a bucket. `selected` holds the current binding and the new location, unless the
@@ -268,13 +270,9 @@ pub(super) async fn delete(call: &Call) -> S3Result<S3Response<DeleteBucketOutpu
             deleted => deleted.map_err(S3Error::from),
         }
     };
-    let is_retry = call
-        .invocation
-        .as_ref()
-        .is_some_and(|invocation| invocation.is_retry);
     match deleting.await {
         // An earlier attempt may have deleted the bucket.
-        Err(err) if is_retry && *err.code() == S3ErrorCode::NoSuchBucket => {}
+        Err(err) if call.is_retry() && *err.code() == S3ErrorCode::NoSuchBucket => {}
         deleted => deleted?,
     }
     Ok(S3Response::new(DeleteBucketOutput {}))

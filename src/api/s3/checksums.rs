@@ -394,6 +394,21 @@ pub(super) fn to_dto(checksums: &[(String, String)]) -> Checksum {
     output
 }
 
+/// Completes a struct literal with the five checksum fields of `sums`, a result of [`to_dto`].
+macro_rules! with_checksums {
+    ($sums:ident, $output:ident { $($fields:tt)* }) => {
+        $output {
+            checksum_crc32: $sums.checksum_crc32,
+            checksum_crc32c: $sums.checksum_crc32c,
+            checksum_crc64nvme: $sums.checksum_crc64nvme,
+            checksum_sha1: $sums.checksum_sha1,
+            checksum_sha256: $sums.checksum_sha256,
+            $($fields)*
+        }
+    };
+}
+pub(super) use with_checksums;
+
 /// Adds the stored checksums and their type to the headers of a response.
 pub(super) fn add_headers(checksums: &[(String, String)], headers: &mut HeaderMap) {
     for (name, value) in checksums.iter().filter(|(name, _)| name != PARTS) {

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use s3s::dto::{
-    AbortMultipartUploadInput, AbortMultipartUploadOutput, CompleteMultipartUploadInput,
+    AbortMultipartUploadInput, AbortMultipartUploadOutput, Checksum, CompleteMultipartUploadInput,
     CompleteMultipartUploadOutput, CompletedPart, ETag,
 };
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
@@ -234,7 +234,7 @@ pub(super) async fn complete(
     version.bytes = stored.bytes.clone();
     let object = (key.as_str(), version.size, &version.tags[..]);
     let expiration = lifecycle::expiration_header(&bucket, object, call.now());
-    let mut response = completion_response(call, &input, &version, &protection, expiration);
+    let mut response = completion_response(call, &version, &protection, expiration);
     let segments = selected.iter().flat_map(|part| part.segments());
     protection.seal(&mut version, segments.map(|(segment, _)| segment).collect());
     let (finalizer, rows) = UploadFinalizer::new(&id, initiated, &parts)?;
@@ -393,27 +393,32 @@ fn map_concurrent_mark(err: S3Error) -> S3Error {
     }
 }
 
+/// Describes a completed object, except for its version ID and expiration.
+pub(super) fn completion_output(call: &Call, etag: String, sums: Checksum) -> CompleteMultipartUploadOutput {
+    let (bucket, key) = call.bucket_and_key();
+    checksums::with_checksums!(
+        sums,
+        CompleteMultipartUploadOutput {
+            bucket: Some(bucket),
+            key: Some(key),
+            location: Some(call.url()),
+            e_tag: Some(ETag::Strong(etag)),
+            checksum_type: sums.checksum_type,
+            ..CompleteMultipartUploadOutput::default()
+        }
+    )
+}
+
 fn completion_response(
     call: &Call,
-    input: &CompleteMultipartUploadInput,
     version: &ObjectVersion,
     protection: &Protection,
     expiration: Option<String>,
 ) -> S3Response<CompleteMultipartUploadOutput> {
     let sums = checksums::to_dto(&version.checksums);
     let output = CompleteMultipartUploadOutput {
-        bucket: Some(input.bucket.clone()),
-        key: Some(input.key.clone()),
-        location: Some(call.url()),
-        e_tag: Some(ETag::Strong(version.etag.clone())),
         expiration,
-        checksum_crc32: sums.checksum_crc32,
-        checksum_crc32c: sums.checksum_crc32c,
-        checksum_crc64nvme: sums.checksum_crc64nvme,
-        checksum_sha1: sums.checksum_sha1,
-        checksum_sha256: sums.checksum_sha256,
-        checksum_type: sums.checksum_type,
-        ..CompleteMultipartUploadOutput::default()
+        ..completion_output(call, version.etag.clone(), sums)
     };
     S3Response::with_headers(output, protection.headers())
 }
@@ -458,7 +463,7 @@ async fn replay_completion(
     Box::pin(confirming).await?;
     let object = (key.as_str(), current.version.size, &current.tags[..]);
     let expiration = lifecycle::expiration_header(bucket, object, current.written.hlc.wall());
-    let mut response = completion_response(call, &input, &current.version, &protection, expiration);
+    let mut response = completion_response(call, &current.version, &protection, expiration);
     // Omit the null version ID, like `write_version`.
     response.output.version_id = Some(current.id.to_string()).filter(|id| id != NULL_VERSION);
     Ok(Some(response))

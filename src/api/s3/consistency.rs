@@ -140,7 +140,8 @@ pub(super) async fn store_tags(call: &Call, tagging: &Tagging) -> Result<(), S3E
         })),
         ..NamespaceChange::default()
     };
-    let request = Request::new(bucket.name.clone(), Action::Configure(change, None));
+    let idempotency = call.settings_idempotency(&bucket.name);
+    let request = Request::new(bucket.name.clone(), Action::Configure(change, idempotency));
     call.execute(&bucket.context, request).await?;
     Ok(())
 }

@@ -26,7 +26,7 @@ use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers
 use crate::api::s3::objects::{Written, write_version};
 use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::storage_class;
-use crate::api::s3::{acl, checksums, lifecycle, lock, routing, tags, versions};
+use crate::api::s3::{acl, checksums, lifecycle, lock, retries, routing, tags, versions};
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::ObjectVersion;
@@ -317,23 +317,16 @@ async fn write_condition(
     })
 }
 
-/// Describes the stored copy. An earlier attempt may have copied another version of the source, to
-/// which `etag` and `sums` do not apply.
-fn copy_result(written: &Written, etag: String, sums: Checksum) -> CopyObjectResult {
-    let (etag, sums) = match &written.original_etag {
-        Some(original) if *original != etag => (original.clone(), Checksum::default()),
-        _ => (etag, sums),
-    };
-    CopyObjectResult {
-        checksum_crc32: sums.checksum_crc32,
-        checksum_crc32c: sums.checksum_crc32c,
-        checksum_crc64nvme: sums.checksum_crc64nvme,
-        checksum_sha1: sums.checksum_sha1,
-        checksum_sha256: sums.checksum_sha256,
-        checksum_type: sums.checksum_type,
-        e_tag: Some(ETag::Strong(etag)),
-        last_modified: Some(time(written.at)),
-    }
+/// Describes a stored copy.
+pub(super) fn copy_result(written: &Written, etag: String, sums: Checksum) -> CopyObjectResult {
+    checksums::with_checksums!(
+        sums,
+        CopyObjectResult {
+            checksum_type: sums.checksum_type,
+            e_tag: Some(ETag::Strong(etag)),
+            last_modified: Some(time(written.at)),
+        }
+    )
 }
 
 pub(super) async fn copy(
@@ -363,15 +356,8 @@ pub(super) async fn copy(
     let mut version = changes.applied_to(&source.view);
     version.headers.extend(acl_header.into_iter().chain(lock_header));
     version.set_storage(storage_class::requested(&call.head.headers)?);
-    let stored = store(
-        call,
-        &source,
-        (&bucket, &key),
-        &mut version,
-        algorithm,
-        &protection,
-    )
-    .await?;
+    let target = (&bucket, &key);
+    let stored = store(call, &source, target, &mut version, algorithm, &protection).await?;
     version.bytes = stored.bytes.clone();
     let sums = checksums::to_dto(&version.checksums);
     protection.seal_object(&mut version, &stored);
@@ -381,6 +367,14 @@ pub(super) async fn copy(
     let written = write_version(call, &bucket, &key, version, condition, None).await?;
     // The data must stay pinned until the record refers to it.
     drop(stored);
+    // An earlier attempt may have copied another version of the source.
+    if written
+        .original_etag
+        .as_ref()
+        .is_some_and(|original| *original != etag)
+    {
+        return Ok(Box::pin(retries::replay(call, written)).await);
+    }
     let output = CopyObjectOutput {
         copy_object_result: Some(copy_result(&written, etag, sums)),
         copy_source_version_id: source.id(),

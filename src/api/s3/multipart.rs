@@ -352,15 +352,13 @@ pub(super) async fn upload_copy(
     let (etag, sums) = writer.commit(call, stored, sums.finish(), None).await?;
     let sums = checksums::to_dto(&sums);
     let output = UploadPartCopyOutput {
-        copy_part_result: Some(CopyPartResult {
-            checksum_crc32: sums.checksum_crc32,
-            checksum_crc32c: sums.checksum_crc32c,
-            checksum_crc64nvme: sums.checksum_crc64nvme,
-            checksum_sha1: sums.checksum_sha1,
-            checksum_sha256: sums.checksum_sha256,
-            e_tag: Some(etag),
-            last_modified: Some(time(call.now())),
-        }),
+        copy_part_result: Some(checksums::with_checksums!(
+            sums,
+            CopyPartResult {
+                e_tag: Some(etag),
+                last_modified: Some(time(call.now())),
+            }
+        )),
         copy_source_version_id: source.id(),
         ..UploadPartCopyOutput::default()
     };

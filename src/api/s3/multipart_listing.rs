@@ -118,15 +118,13 @@ pub(super) async fn parts(call: &Call, input: ListPartsInput) -> S3Result<S3Resp
 
 fn part(view: &UploadPartView) -> Part {
     let sums = checksums::to_dto(&view.part.checksums);
-    Part {
-        checksum_crc32: sums.checksum_crc32,
-        checksum_crc32c: sums.checksum_crc32c,
-        checksum_crc64nvme: sums.checksum_crc64nvme,
-        checksum_sha1: sums.checksum_sha1,
-        checksum_sha256: sums.checksum_sha256,
-        e_tag: Some(ETag::Strong(view.part.etag.clone())),
-        last_modified: Some(time(view.written.hlc.wall())),
-        part_number: i32::try_from(view.number).ok(),
-        size: i64::try_from(view.part.size).ok(),
-    }
+    checksums::with_checksums!(
+        sums,
+        Part {
+            e_tag: Some(ETag::Strong(view.part.etag.clone())),
+            last_modified: Some(time(view.written.hlc.wall())),
+            part_number: i32::try_from(view.number).ok(),
+            size: i64::try_from(view.part.size).ok(),
+        }
+    )
 }

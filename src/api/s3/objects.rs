@@ -22,6 +22,7 @@ use crate::model::bucket::Versioning;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, SubKey};
 use crate::model::object::{self, NULL_VERSION, ObjectVersion};
+use crate::model::record::Version;
 use crate::model::request::{Applied, Operation, Precondition, WriteEffect};
 use crate::model::session::SessionToken;
 use crate::objects::{Destination, Sealer, StoreFailure, Stored};
@@ -97,9 +98,12 @@ pub(super) struct Written {
     /// The version ID. As in S3, it is reported only if versioning is enabled.
     pub(super) id: Option<String>,
     pub(super) at: WallTime,
+    /// Timestamp of the write, or `None` if it changed nothing.
+    pub(super) timestamp: Option<Version>,
     /// Versioning state of the bucket when the write was committed.
     pub(super) versioning: Versioning,
-    /// The object's entity tag, if an earlier attempt of the call wrote the object.
+    /// The object's entity tag, if an earlier attempt of the call wrote the object. If that attempt
+    /// updated an existing version, the ID of that version.
     pub(super) original_etag: Option<String>,
 }
 
@@ -112,6 +116,7 @@ impl Written {
         Self {
             id: id.map(|id| id.to_string()),
             at: written.map_or_else(|| call.now(), |written| written.hlc.wall()),
+            timestamp: written,
             versioning,
             original_etag: applied.last().and_then(|applied| applied.tag.clone()),
         }

@@ -229,7 +229,7 @@ impl S3 for Operations {
     }
 
     async fn put_object_acl(&self, request: Req<dto::PutObjectAclInput>) -> Resp<dto::PutObjectAclOutput> {
-        acl::set_object_acl(&self.0, request.input).await
+        recover(&self.0, acl::set_object_acl(&self.0, request.input).await).await
     }
 
     async fn get_bucket_encryption(
@@ -298,7 +298,7 @@ impl S3 for Operations {
         &self,
         request: Req<dto::PutObjectRetentionInput>,
     ) -> Resp<dto::PutObjectRetentionOutput> {
-        lock::set_retention(&self.0, request.input).await
+        recover(&self.0, lock::set_retention(&self.0, request.input).await).await
     }
 
     async fn get_object_legal_hold(
@@ -312,7 +312,7 @@ impl S3 for Operations {
         &self,
         request: Req<dto::PutObjectLegalHoldInput>,
     ) -> Resp<dto::PutObjectLegalHoldOutput> {
-        lock::set_legal_hold(&self.0, request.input).await
+        recover(&self.0, lock::set_legal_hold(&self.0, request.input).await).await
     }
 
     async fn put_object(&self, request: Req<dto::PutObjectInput>) -> Resp<dto::PutObjectOutput> {
@@ -369,21 +369,21 @@ impl S3 for Operations {
     }
 
     async fn restore_object(&self, request: Req<dto::RestoreObjectInput>) -> Resp<dto::RestoreObjectOutput> {
-        storage_class::restore(&self.0, request.input).await
+        recover(&self.0, storage_class::restore(&self.0, request.input).await).await
     }
 
     async fn put_object_tagging(
         &self,
         request: Req<dto::PutObjectTaggingInput>,
     ) -> Resp<dto::PutObjectTaggingOutput> {
-        tags::put(&self.0, request.input).await
+        recover(&self.0, tags::put(&self.0, request.input).await).await
     }
 
     async fn delete_object_tagging(
         &self,
         request: Req<dto::DeleteObjectTaggingInput>,
     ) -> Resp<dto::DeleteObjectTaggingOutput> {
-        tags::delete(&self.0, request.input).await
+        recover(&self.0, tags::delete(&self.0, request.input).await).await
     }
 
     async fn create_multipart_upload(

@@ -7,24 +7,27 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use axum::http::StatusCode;
 use axum::http::request::Parts;
-use s3s::dto::{self, ETag};
+use axum::http::{HeaderMap, StatusCode, header};
+use s3s::dto::{self, Checksum, CopyPartResult, ETag, PutObjectOutput, UploadPartOutput};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 use tokio::sync::OnceCell;
 
 use crate::api::s3::call::{Call, OpenBucket, time};
+use crate::api::s3::checksums::{self, with_checksums};
+use crate::api::s3::encryption::{Protection, Purpose};
 use crate::api::s3::headers::header_text;
-use crate::api::s3::objects::Written;
+use crate::api::s3::objects::{Deleted, Written};
+use crate::api::s3::{completion, copy, guard, multipart};
 use crate::coordinator::retries::{Retry, unknown_outcome};
 use crate::model::bucket::{ObjectQuery, Versioning};
 use crate::model::errors::RegionError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
-use crate::model::object::{NULL_VERSION, parse_version_id};
+use crate::model::object::parse_version_id;
 use crate::model::request::{Action, Operation, Precondition, Query, Request};
-use crate::model::results::QueryResult;
+use crate::model::results::{ObjectView, QueryResult};
 use crate::model::session::Consistency;
 
 /// Headers that are equal in all attempts. They keep different requests apart if a faulty client
@@ -44,7 +47,7 @@ const IDENTIFYING_HEADERS: [&str; 8] = [
 pub(super) struct Invocation {
     id: Fingerprint,
     /// Whether the SDK reports an earlier attempt.
-    pub(super) is_retry: bool,
+    is_retry: bool,
     /// Whether the attempt has reached its write, which then checks for a stored outcome.
     has_submitted: AtomicBool,
     /// The result of [`Retry::catch_up`], shared by all writes of the attempt.
@@ -78,9 +81,9 @@ impl Invocation {
     }
 
     /// `position` and `step` distinguish several writes of the call to one key.
-    fn idempotency(&self, bucket: &Namespace, key: &Key, position: usize, step: &str) -> Idempotency {
+    fn idempotency(&self, bucket: &Namespace, key: &str, position: usize, step: &str) -> Idempotency {
         let step = format!("{position}/{step}");
-        let fingerprint = Fingerprint::from_parts(&[&self.id.0, key.as_str().as_bytes(), step.as_bytes()]);
+        let fingerprint = Fingerprint::from_parts(&[&self.id.0, key.as_bytes(), step.as_bytes()]);
         Idempotency {
             scope: IdempotencyScope {
                 namespace: bucket.clone(),
@@ -138,7 +141,29 @@ impl Call {
             _ => String::new(),
         };
         invocation.has_submitted.store(true, Ordering::Relaxed);
-        Some(invocation.idempotency(&bucket.name, key, bucket.position, &step))
+        Some(invocation.idempotency(&bucket.name, key.as_str(), bucket.position, &step))
+    }
+
+    /// Returns the idempotency key for this call's change to the settings of `bucket`.
+    pub(super) fn settings_idempotency(&self, bucket: &Namespace) -> Option<Idempotency> {
+        Some(self.recorded_invocation()?.idempotency(bucket, "", 0, ""))
+    }
+
+    /// Returns whether the SDK reports an earlier attempt.
+    pub(super) fn is_retry(&self) -> bool {
+        self.invocation
+            .as_ref()
+            .is_some_and(|invocation| invocation.is_retry)
+    }
+
+    /// Returns this region if no other region can have executed an earlier attempt. An SDK sends
+    /// all attempts to one host, and a proxy cannot change the host of a signed request.
+    fn region_of_earlier_attempts(&self) -> Option<RegionId> {
+        let headers = &self.head.headers;
+        let is_signed = self.gateway().is_none() && headers.contains_key(header::AUTHORIZATION);
+        let region = region_of_host(&self.api.settings.s3_urls, header_text(headers, "host")?)?;
+        let executes_here = region == self.api.identity.region && !self.api.regions.peers.forwards_writes();
+        (is_signed && executes_here).then_some(region)
     }
 
     /// Runs [`Retry::prepare`] if this call is a retry.
@@ -147,7 +172,8 @@ impl Call {
             return Ok(());
         };
         let retry = self.retry(&request.namespace);
-        Box::pin(retry.prepare(request, None, invocation.catch_up(self, &retry))).await
+        let earlier = self.region_of_earlier_attempts();
+        Box::pin(retry.prepare(request, earlier, invocation.catch_up(self, &retry))).await
     }
 
     /// Waits until the data that an earlier attempt wrote is as durable as the bucket requires.
@@ -162,6 +188,23 @@ impl Call {
         if level != Some(Consistency::GlobalQuorum) {
             return Ok(());
         }
+        let found = self.original_version(bucket, key, written).await;
+        if let Some(found) = found.map_err(|error| error.after_commit("the object was written"))? {
+            let objects = &self.api.objects;
+            let timeout = self.api.settings.write_timeout;
+            Box::pin(objects.confirm_replication(bucket, key, &found.version, level, timeout)).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the version that an earlier attempt wrote. Without versioning, a later write may have
+    /// replaced that version.
+    async fn original_version(
+        &self,
+        bucket: &Namespace,
+        key: &Key,
+        written: &Written,
+    ) -> Result<Option<ObjectView>, RegionError> {
         let id: Option<SubKey> = written.id.as_deref().and_then(parse_version_id);
         let query = ObjectQuery::Version {
             bucket: bucket.clone(),
@@ -171,19 +214,67 @@ impl Call {
         let mut request = Request::new(bucket.clone(), Action::Read(Query::Objects(query)));
         request.consistency = Some(Consistency::LocalQuorum);
         let objects = &self.api.objects;
-        let found = Box::pin(objects.execute(request, &self.authorized().admission)).await;
-        let found = found.map_err(|error| error.after_commit("the object was written"))?;
-        if let QueryResult::Object(Some(found)) = found {
-            let timeout = self.api.settings.write_timeout;
-            Box::pin(objects.confirm_replication(bucket, key, &found.version, level, timeout)).await?;
+        match Box::pin(objects.execute(request, &self.authorized().admission)).await? {
+            QueryResult::Object(found) => Ok(found),
+            _ => Err(RegionError::unexpected()),
         }
-        Ok(())
     }
 }
 
+/// Returns the only region that has an S3 endpoint at `host`.
+fn region_of_host(s3_urls: &[(RegionId, String)], host: &str) -> Option<RegionId> {
+    let endpoints = s3_urls
+        .iter()
+        .filter(|(_, url)| url.rsplit('/').next() == Some(host));
+    let mut regions = endpoints.map(|(region, _)| *region);
+    let first = regions.next()?;
+    regions.all(|region| region == first).then_some(first)
+}
+
 /// The output of an operation that can be rebuilt from a stored outcome.
-pub(super) trait Replay {
-    fn replay(call: &Call, written: Written) -> Self;
+pub(super) trait Replay: Default {
+    fn replay(_: &Call, _: Written, _: Checksum) -> Self {
+        Self::default()
+    }
+}
+
+/// Builds the response to an earlier attempt that succeeded.
+pub(super) async fn replay<T: Replay>(call: &Call, written: Written) -> S3Response<T> {
+    let (sums, headers) = Box::pin(describe_original(call, &written))
+        .await
+        .unwrap_or_default();
+    S3Response::with_headers(T::replay(call, written, sums), headers)
+}
+
+/// Returns the checksum and the encryption headers of the object or part that an earlier attempt
+/// wrote, unless it has been removed. Outcomes omit checksums, which are secret for encrypted data.
+async fn describe_original(call: &Call, written: &Written) -> Option<(Checksum, HeaderMap)> {
+    let key = Key::new(&call.bucket_and_key().1).ok()?;
+    if guard::parameter(&call.head, "partNumber").is_some() {
+        let id = guard::parameter(&call.head, "uploadId")?;
+        let bucket = multipart::upload_bucket(call, &id).await.ok()?;
+        let (upload, mut parts) = multipart::all_parts(call, &bucket, &key, &id, 0).await.ok()?;
+        parts.retain(|part| Some(part.written) == written.timestamp);
+        let protection = Protection::unlock_parts(call, &bucket, &upload.1, &mut parts)
+            .await
+            .ok()?;
+        return Some((
+            checksums::to_dto(&parts.first()?.part.checksums),
+            protection.headers(),
+        ));
+    }
+    let name = call.bucket_name().ok()?;
+    let found = call.original_version(name, &key, written).await.ok()?;
+    let mut view = found.filter(|view| Some(view.written) == written.timestamp)?;
+    let bucket = call
+        .open(name.clone(), call.authorized().context.clone())
+        .await
+        .ok()?;
+    let protection = Protection::unlock(call, &bucket, &view.version, Purpose::Parts)
+        .await
+        .ok()?;
+    protection.reveal(&mut view.version).ok()?;
+    Some((checksums::to_dto(&view.version.checksums), protection.headers()))
 }
 
 /// Replaces a rejection with the response to an earlier attempt that succeeded.
@@ -197,7 +288,7 @@ pub(super) async fn recover<T: Replay>(
     };
     let key = call.bucket_and_key().1;
     let written = Box::pin(earlier_success(call, &key, 0)).await?.ok_or(error)?;
-    Ok(S3Response::new(T::replay(call, written)))
+    Ok(replay(call, written).await)
 }
 
 /// Returns whether an earlier attempt, or a write that followed it, can have caused `error`.
@@ -230,7 +321,7 @@ pub(super) async fn earlier_success(call: &Call, key: &str, position: usize) -> 
         _ => Vec::new(),
     };
     match retry
-        .stored_outcome(&key, invocation.idempotency(bucket, &key, position, ""))
+        .stored_outcome(&key, invocation.idempotency(bucket, key.as_str(), position, ""))
         .await
     {
         Ok(Some(Ok(applied))) => {
@@ -246,24 +337,31 @@ pub(super) async fn earlier_success(call: &Call, key: &str, position: usize) -> 
     }
 }
 
-impl Replay for dto::PutObjectOutput {
-    fn replay(_: &Call, written: Written) -> Self {
-        Self {
-            e_tag: written.original_etag.map(ETag::Strong),
-            version_id: written.id,
-            ..Self::default()
-        }
+/// Returns the visible ID of the version whose tags an earlier attempt changed.
+pub(super) fn updated_version_id(written: Written) -> Option<String> {
+    let is_versioned = written.versioning != Versioning::Off;
+    written.original_etag.filter(|_| is_versioned)
+}
+
+impl Replay for PutObjectOutput {
+    fn replay(_: &Call, written: Written, sums: Checksum) -> Self {
+        with_checksums!(
+            sums,
+            PutObjectOutput {
+                checksum_type: sums.checksum_type,
+                e_tag: written.original_etag.map(ETag::Strong),
+                version_id: written.id,
+                ..Self::default()
+            }
+        )
     }
 }
 
 impl Replay for dto::CopyObjectOutput {
-    fn replay(_: &Call, written: Written) -> Self {
+    fn replay(_: &Call, mut written: Written, sums: Checksum) -> Self {
+        let etag = written.original_etag.take().unwrap_or_default();
         Self {
-            copy_object_result: Some(dto::CopyObjectResult {
-                e_tag: written.original_etag.map(ETag::Strong),
-                last_modified: Some(time(written.at)),
-                ..dto::CopyObjectResult::default()
-            }),
+            copy_object_result: Some(copy::copy_result(&written, etag, sums)),
             version_id: written.id,
             ..Self::default()
         }
@@ -271,54 +369,75 @@ impl Replay for dto::CopyObjectOutput {
 }
 
 impl Replay for dto::DeleteObjectOutput {
-    fn replay(_: &Call, written: Written) -> Self {
-        let is_marker = written.versioning != Versioning::Off;
+    fn replay(_: &Call, written: Written, _: Checksum) -> Self {
+        let deleted = Deleted::from(written);
         Self {
-            delete_marker: is_marker.then_some(true),
-            version_id: written.id.or_else(|| is_marker.then(|| NULL_VERSION.to_owned())),
+            delete_marker: deleted.is_marker.then_some(true),
+            version_id: deleted.id,
             ..Self::default()
         }
     }
 }
 
 impl Replay for dto::CompleteMultipartUploadOutput {
-    fn replay(call: &Call, written: Written) -> Self {
-        let (bucket, key) = call.bucket_and_key();
+    fn replay(call: &Call, written: Written, sums: Checksum) -> Self {
         Self {
-            bucket: Some(bucket),
-            key: Some(key),
-            location: Some(call.url()),
-            e_tag: written.original_etag.map(ETag::Strong),
             version_id: written.id,
-            ..Self::default()
+            ..completion::completion_output(call, written.original_etag.unwrap_or_default(), sums)
         }
     }
 }
 
-impl Replay for dto::AbortMultipartUploadOutput {
-    fn replay(_: &Call, _: Written) -> Self {
-        Self::default()
-    }
-}
-
-impl Replay for dto::UploadPartOutput {
-    fn replay(_: &Call, written: Written) -> Self {
-        Self {
-            e_tag: written.original_etag.map(ETag::Strong),
-            ..Self::default()
-        }
+impl Replay for UploadPartOutput {
+    fn replay(_: &Call, written: Written, sums: Checksum) -> Self {
+        with_checksums!(
+            sums,
+            UploadPartOutput {
+                e_tag: written.original_etag.map(ETag::Strong),
+                ..Self::default()
+            }
+        )
     }
 }
 
 impl Replay for dto::UploadPartCopyOutput {
-    fn replay(_: &Call, written: Written) -> Self {
-        Self {
-            copy_part_result: Some(dto::CopyPartResult {
+    fn replay(_: &Call, written: Written, sums: Checksum) -> Self {
+        let result = with_checksums!(
+            sums,
+            CopyPartResult {
                 e_tag: written.original_etag.map(ETag::Strong),
                 last_modified: Some(time(written.at)),
-                ..dto::CopyPartResult::default()
-            }),
+            }
+        );
+        Self {
+            copy_part_result: Some(result),
             ..Self::default()
         }
     }
 }
+
+impl Replay for dto::PutObjectTaggingOutput {
+    fn replay(_: &Call, written: Written, _: Checksum) -> Self {
+        Self {
+            version_id: updated_version_id(written),
+        }
+    }
+}
+
+impl Replay for dto::DeleteObjectTaggingOutput {
+    fn replay(_: &Call, written: Written, _: Checksum) -> Self {
+        Self {
+            version_id: updated_version_id(written),
+        }
+    }
+}
+
+impl Replay for dto::AbortMultipartUploadOutput {}
+impl Replay for dto::PutObjectAclOutput {}
+impl Replay for dto::PutObjectLegalHoldOutput {}
+impl Replay for dto::PutObjectRetentionOutput {}
+impl Replay for dto::RestoreObjectOutput {}
+
+#[cfg(test)]
+#[path = "retries_test.rs"]
+mod tests;

@@ -10,7 +10,7 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 use crate::api::s3::call::{Call, OpenBucket, key, no_such_key, version_id};
 use crate::api::s3::errors::{error, malformed_xml};
 use crate::api::s3::permissions::{AccessAttempt, permission};
-use crate::api::s3::{versions, xml};
+use crate::api::s3::{retries, versions, xml};
 use crate::model::ids::Key;
 use crate::model::policy::Permission;
 use crate::model::request::{Operation, Precondition};
@@ -165,6 +165,12 @@ async fn set(
         tags,
     };
     update_version(call, bucket, &key, tagging).await?;
+    // An earlier attempt may have tagged a version that is no longer current.
+    if call.is_retry()
+        && let Ok(Some(earlier)) = Box::pin(retries::earlier_success(call, name, 0)).await
+    {
+        return Ok(retries::updated_version_id(earlier));
+    }
     Ok(versions::visible_version_id(bucket, &view.id))
 }
 

@@ -193,8 +193,7 @@ impl Transfer<'_> {
         let fetching = offsets.map(move |start| async move {
             let end = head.size.min(start + limits::OBJECT_PART_BYTES);
             self.with_retries(end - start, async |s3, transferred| {
- s3
-                    .get_range(from, &head.etag, start..end, Some(transferred))
+                s3.get_range(from, &head.etag, start..end, Some(transferred))
                     .await
             })
             .await

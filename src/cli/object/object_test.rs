@@ -201,15 +201,23 @@ async fn attempts_of_a_request_share_an_invocation_id() {
         }
     }
     let received = Received::default();
-    let router = Router::new().fallback(fail_second).with_state(Arc::clone(&received));
+    let router = Router::new()
+        .fallback(fail_second)
+        .with_state(Arc::clone(&received));
     let url = fake_node::start(router).await;
     let s3 = S3Client::new(url, &RequestOptions::for_test(), BearerKey::anonymous()).unwrap();
     let transfer = Transfer::new(&s3, 1, false);
     for _ in 0..2 {
-        transfer.with_retries(0, async |s3, _| s3.delete(&name()).await).await.unwrap();
+        transfer
+            .with_retries(0, async |s3, _| s3.delete(&name()).await)
+            .await
+            .unwrap();
     }
     let received = received.lock();
-    let ids: Vec<_> = received.iter().map(|headers| &headers["amz-sdk-invocation-id"]).collect();
+    let ids: Vec<_> = received
+        .iter()
+        .map(|headers| &headers["amz-sdk-invocation-id"])
+        .collect();
     assert!(ids[0] != ids[1] && ids[1] == ids[2], "{ids:?}");
     assert_eq!(received[2]["amz-sdk-request"], "attempt=2");
 }

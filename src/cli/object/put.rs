@@ -188,9 +188,7 @@ impl Transfer<'_> {
         let parts: Vec<Part> = sent.into_iter().map(|(part, _)| part).collect();
         let (id, checksum) = (&upload.id, whole.to_base64());
         self.write(options, 0, async |s3, _| {
- s3
-                .complete_upload(object, id, &parts, &checksum, options)
-                .await
+            s3.complete_upload(object, id, &parts, &checksum, options).await
         })
         .await?;
         Ok(TransferredObject::new(object, whole.bytes()))
@@ -243,7 +241,9 @@ impl<'a> Upload<'a> {
             id,
             existing_parts,
         };
-        let ids = transfer.with_retries(0, async |s3, _| s3.uploads(object).await).await;
+        let ids = transfer
+            .with_retries(0, async |s3, _| s3.uploads(object).await)
+            .await;
         // Start a new upload if listing fails, for example because it is not permitted.
         for id in ids.unwrap_or_default() {
             let existing_parts = transfer

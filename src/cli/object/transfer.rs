@@ -112,7 +112,7 @@ impl<'a> Transfer<'a> {
         let mut retry = 0;
         loop {
             let s3 = self.s3.for_attempt(&invocation, retry + 1)?;
-let result = attempt(s3, self.progress.track_request()).await;
+            let result = attempt(s3, self.progress.track_request()).await;
             match result {
                 Err(error)
                     if error.is_temporary()

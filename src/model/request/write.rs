@@ -270,19 +270,28 @@ impl Transaction {
     pub fn has_explicit_key(&self) -> bool {
         self.idempotency
             .as_ref()
-            .is_some_and(|keyed| !keyed.scope.key.is_implicit())
+            .is_some_and(|keyed| !keyed.is_implicit())
     }
 
     /// Returns the outcome that retries receive, or `None` if they must execute again because the
-    /// rejection is temporary. Includes the entity tags of objects, which can differ per attempt.
+    /// rejection is temporary. [`Applied::tag`] records the value that can differ per attempt: the
+    /// entity tag of a new object, or the ID of the version that was updated.
     #[must_use]
     pub fn outcome_for_retries(&self, outcome: &Outcome) -> Option<Outcome> {
         let mut outcome = outcome.clone();
         match &mut outcome {
             Ok(results) => {
                 for (result, write) in results.iter_mut().zip(&self.writes) {
-                    if let Operation::PutObject { version, .. } = &write.operation {
-                        result.tag = Some(version.etag.clone());
+                    match &write.operation {
+                        Operation::PutObject { version, .. } => result.tag = Some(version.etag.clone()),
+                        Operation::TagObject { id, .. }
+                        | Operation::SetObjectAcl { id, .. }
+                        | Operation::SetObjectStorage { id, .. } => {
+                            // The update had no effect if its version was replaced concurrently.
+                            result.version?;
+                            result.tag = Some(id.to_string());
+                        }
+                        _ => {}
                     }
                 }
             }
@@ -294,6 +303,7 @@ impl Transaction {
                     _ => {
                         matches!(write.precondition, Precondition::CurrentIs(_))
                             || matches!(write.operation, Operation::UpdateUpload { .. })
+                            || (write.namespace.is_system() && !self.has_explicit_key())
                     }
                 };
                 if is_temporary {

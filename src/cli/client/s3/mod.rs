@@ -19,7 +19,8 @@ use hyper::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 
 use super::{
-    BufferedResponse, Client, ClientError, DescribeOperation, Problem, Request, RequestPath, insert_header, retry_after,
+    BufferedResponse, Client, ClientError, DescribeOperation, Problem, Request, RequestPath, insert_header,
+    retry_after,
 };
 use crate::auth::sigv4;
 use crate::cli::client::credentials;

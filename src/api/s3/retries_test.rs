@@ -1,0 +1,114 @@
+//! Tests of SDK retries that arrive after another client has changed the data.
+
+use super::region_of_host;
+use crate::api::s3::client_test::{Client, texts};
+use crate::api::test_client::{Headers, TestResponse};
+use crate::model::ids::RegionId;
+
+const VERSION: &str = "x-amz-version-id";
+
+/// Sends an attempt of the SDK call that `target` identifies, and expects a success.
+async fn attempt(client: &Client, number: u32, target: &str, extra: Headers<'_>, body: &str) -> TestResponse {
+    let request = format!("attempt={number}");
+    let mut headers = vec![
+        ("amz-sdk-invocation-id", target),
+        ("amz-sdk-request", request.as_str()),
+    ];
+    headers.extend_from_slice(extra);
+    let response = client.send(target, &headers, body.to_owned()).await;
+    assert!(response.status.is_success(), "{response:?}");
+    response
+}
+
+async fn start() -> Client {
+    let client = Client::start().await;
+    client.set_versioning("Enabled").await;
+    attempt(&client, 1, "PUT /photos/k", &[], "first").await;
+    client
+}
+
+fn tagging(value: &str) -> String {
+    format!("<Tagging><TagSet><Tag><Key>k</Key><Value>{value}</Value></Tag></TagSet></Tagging>")
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_does_not_undo_later_settings() {
+    let client = start().await;
+    let versioning =
+        |status| format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>");
+    for (path, first, later) in [
+        ("/photos/k?tagging", tagging("a"), tagging("b")),
+        ("/photos?tagging", tagging("a"), tagging("b")),
+        (
+            "/photos?versioning",
+            versioning("Suspended"),
+            versioning("Enabled"),
+        ),
+    ] {
+        let put = format!("PUT {path}");
+        let get = format!("GET {path}");
+        attempt(&client, 1, &put, &[], &first).await;
+        assert!(client.send(&put, &[], later).await.status.is_success());
+        let expected = client.call(&get).await.expect(200);
+        attempt(&client, 2, &put, &[], &first).await;
+        assert_eq!(client.call(&get).await.body, expected.body);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_returns_the_original_response_after_its_source_changed() {
+    let source = [("x-amz-copy-source", "photos/k")];
+    for (target, headers, body) in [
+        ("PUT /photos/k?tagging", &source[..0], tagging("a")),
+        ("PUT /photos/copy", &source[..], String::new()),
+    ] {
+        let client = start().await;
+        let first = attempt(&client, 1, target, headers, &body).await;
+        for (change, data) in [("PUT /photos/k", "second"), ("DELETE /photos/k", "")] {
+            assert!(client.send(change, &[], data).await.status.is_success());
+            let retried = attempt(&client, 2, target, headers, &body).await;
+            assert_eq!(
+                retried.header(VERSION),
+                first.header(VERSION),
+                "{target}, {change}"
+            );
+            assert_eq!(retried.body, first.body, "{target}, {change}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replayed_multipart_requests_include_checksums() {
+    const SUM: &str = "ChecksumCRC64NVME";
+    let client = start().await;
+    let algorithm = [("x-amz-checksum-algorithm", "CRC64NVME")];
+    let created = client.send("POST /photos/large?uploads", &algorithm, "").await;
+    let upload = format!("/photos/large?uploadId={}", texts(&created, "UploadId")[0]);
+    let source = [("x-amz-copy-source", "photos/k")];
+    let copy = format!("PUT {upload}&partNumber=1");
+    let part = attempt(&client, 1, &copy, &source, "").await;
+    let sum = texts(&part, SUM)[0];
+    client.call("DELETE /photos/k").await.expect(204);
+    assert_eq!(texts(&attempt(&client, 2, &copy, &source, "").await, SUM), [sum]);
+
+    let etag = texts(&part, "ETag")[0];
+    let parts = format!(
+        "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
+    );
+    for number in [1, 2] {
+        let completed = attempt(&client, number, &format!("POST {upload}"), &[], &parts).await;
+        assert_eq!(texts(&completed, SUM), [sum]);
+        client.put("PUT /photos/large", "newer").await;
+    }
+}
+
+#[test]
+fn only_an_unshared_endpoint_identifies_a_region() {
+    let us: RegionId = "us".parse().unwrap();
+    let eu: RegionId = "eu".parse().unwrap();
+    let urls = [(us, "a:9"), (us, "shared:9"), (eu, "shared:9")]
+        .map(|(region, host)| (region, format!("https://{host}")));
+    for (host, region) in [("a:9", Some(us)), ("shared:9", None), ("global:9", None)] {
+        assert_eq!(region_of_host(&urls, host), region, "{host}");
+    }
+}

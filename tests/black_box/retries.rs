@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{Cluster, HttpResponse, Region, atoll};
 use crate::levels::data_request;
+use crate::wan::all_links;
 
 const STRONG: (&str, &str) = ("Atoll-Consistency", "strong");
 const ABSENT: (&str, &str) = ("If-None-Match", "*");
@@ -215,4 +216,15 @@ async fn outcomes_follow_the_members_of_a_placement() {
         }
     }
     assert_eq!(eu.count("n").await, 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn lagging_regions_do_not_block_an_sdk_retry() {
+    // Catching up times out after a second, so the other regions are queried for the outcome.
+    let (cluster, _wan) = Cluster::start_over_wan(&all_links("round_trip_ms = 1100")).await;
+    let us = cluster.us();
+    configure(us, json!({"home_region": "us-east", "force": true})).await;
+    s3(us, "PUT", "shop", "").await.expect(200);
+    sdk("PUT shop/k", &[], "a").attempt(2, us).await.expect(200);
 }

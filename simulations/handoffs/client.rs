@@ -153,6 +153,7 @@ impl Client {
             time::now()
         );
         self.observed.lock().requests += 1;
+        self.gateway.rotate(region);
         match self.gateway.call(region, request, self.tick, TIMEOUT).await {
             CallResult::Responded(response)
                 if matches!(response.status().as_u16(), 200 | 204 | 404 | 412) =>

@@ -24,13 +24,23 @@ use self::client::{Client, Observed, Phase};
 use crate::chaos::Chaos;
 use crate::dice::Dice;
 use crate::mix::{Faults, Mix};
+use crate::nodes::NodeOperator;
 use crate::rollback::run_for;
 use crate::run::{call, check_converged, run_client_task};
 use crate::uploads::request;
 use crate::world::{CallResult, World};
 
 /// Situations that a campaign of [`CYCLE`] seeds must reach.
-pub const REQUIRED: [&str; 7] = [LOCKED, REJECTED, READ, LISTED, FOLLOWED, CREATED, UNDER_FAULTS];
+pub const REQUIRED: [&str; 8] = [
+    LOCKED,
+    REJECTED,
+    READ,
+    LISTED,
+    FOLLOWED,
+    CREATED,
+    UNDER_FAULTS,
+    RESTORED,
+];
 /// Number of consecutive seeds that cover all topologies.
 pub const CYCLE: u64 = 12;
 const LOCKED: &str = "data read after acquiring a lock";
@@ -39,6 +49,7 @@ const READ: &str = "data read after reading a commit file";
 const LISTED: &str = "data read after listing a commit file";
 const FOLLOWED: &str = "data read after reading the pointer";
 const CREATED: &str = "new object read in another region";
+const RESTORED: &str = "disk restored during handoffs";
 const UNDER_FAULTS: &str = "data handed to another region under faults";
 
 const BUCKET: &str = "/handoffs";
@@ -65,9 +76,12 @@ pub fn mix_with_nodes(seed: u64, nodes: u64) -> Mix {
     let dice = Dice::new(seed, "handoffs");
     let has_hubs = seed.is_multiple_of(2);
     let has_placement = matches!(seed % 4, 0 | 3);
+    let drawn = Mix::draw_with_nodes(seed, nodes);
     Mix {
         has_handoffs: true,
         has_placement,
+        // Without feeds, acknowledged log entries are truncated, so a restored disk needs a resync.
+        has_feeds: seed % CYCLE > 4,
         hubs: if has_hubs { 2 } else { 0 },
         regions: if has_hubs || has_placement { 4 } else { 3 },
         // Partitions overtake each other if a packet is lost on one of the lanes.
@@ -75,7 +89,8 @@ pub fn mix_with_nodes(seed: u64, nodes: u64) -> Mix {
         lanes: 4,
         loss_permille: *dice.pick(&[10, 50, 50]),
         delay_ms: (10, dice.between(30, 80)),
-        churn: None,
+        // A simulated disk replacement does not include the stores of placements.
+        churn: drawn.churn.filter(|_| !has_placement),
         faults: Faults {
             crash: dice.sometimes(40, 1),
             restart: dice.sometimes(20, 1),
@@ -87,7 +102,7 @@ pub fn mix_with_nodes(seed: u64, nodes: u64) -> Mix {
             ..Faults::default()
         },
         duration: 25 * SECOND,
-        ..Mix::draw_with_nodes(seed, nodes)
+        ..drawn
     }
 }
 
@@ -165,20 +180,59 @@ fn run_phases(
     for client in clients(mix, world, Phase::Faulty, observed) {
         world.spawn_client(client.run(until));
     }
+    let mut nodes = NodeOperator::new(mix, world);
     while world.now() < until {
+        nodes.act(world);
         chaos.act(world);
         world.step();
     }
     chaos.heal(world);
+    nodes.stop_new_changes();
+    settle(mix, world, chaos, &mut nodes)?;
+    let regions = world.regions();
+    let region = *Dice::new(mix.seed, "handoff restore").pick(&regions);
+    let sites = world.sites_of(region);
+    if mix.has_placement || mix.churn.is_some() || sites.len() > 1 {
+        return run_healthy(mix, world, observed);
+    }
+
+    // The other regions have all writes, so the restore loses nothing that a client has observed.
+    let site = sites[0];
+    let image = world.machine(site).disk.snapshot();
+    let record_rollback = world.recorder().prepare_rollback(region);
+    run_healthy(mix, world, observed)?;
+    settle(mix, world, chaos, &mut nodes)?;
+    world.crash(site, 0);
+    let until = world.now() + mix.duration;
+    for client in clients(mix, world, Phase::Faulty, observed) {
+        world.spawn_client(client.run(until));
+    }
+    run_for(world, 3 * SECOND);
+    world.restore_data_directory(site, &image);
+    record_rollback();
+    world.boot(site);
+    world.recorder().reached(RESTORED);
+    run_for(world, mix.duration);
+    settle(mix, world, chaos, &mut nodes)
+}
+
+/// Runs until all membership changes have finished and the regions have converged.
+fn settle(mix: &Mix, world: &mut World, chaos: &Chaos, nodes: &mut NodeOperator) -> Result<(), String> {
     for second in 0..mix.settle_time.as_secs() {
-        if second >= RECONNECT_SECONDS && check_converged(world).is_ok() {
-            break;
+        if second >= RECONNECT_SECONDS && nodes.unfinished(world).is_none() && check_converged(world).is_ok()
+        {
+            return Ok(());
         }
         chaos.recover_nodes(world);
-        run_for(world, SECOND);
+        let until = world.now() + SECOND;
+        while world.now() < until {
+            nodes.act(world);
+            world.step();
+        }
     }
-    check_converged(world)?;
-    run_healthy(mix, world, observed)
+    nodes
+        .unfinished(world)
+        .map_or_else(|| check_converged(world), Err)
 }
 
 /// Runs the workload and reports violations to the recorder. Returns the number of requests.

@@ -106,6 +106,13 @@ impl Gateway {
         Self { endpoints, affinity }
     }
 
+    /// Makes the next request to `region` use another node, as a round-robin load balancer does.
+    pub fn rotate(&self, region: RegionId) {
+        if let Some(nodes) = self.affinity.lock().nodes.get_mut(&region) {
+            nodes.rotate_left(1);
+        }
+    }
+
     /// Sends a request to `region` and waits up to `timeout` for the response. Must be called from
     /// the client runtime.
     pub async fn call(

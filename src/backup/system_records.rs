@@ -15,6 +15,7 @@ use crate::backup::target::Target;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::{kms_keys, system_records};
 use crate::coordinator::kms_keys::identity;
+use crate::coordinator::proxied_writes;
 use crate::model::change::ConflictPolicy;
 use crate::model::feed::{Event, Selector, Value};
 use crate::model::ids::{HandlerName, Namespace, Tenant};
@@ -23,12 +24,13 @@ use crate::model::namespace::NamespaceChange;
 use crate::wire::{access_key, audit_head, merge_handler, namespace};
 
 /// Prefixes of the `_iam` records that only describe the operation of the original cluster.
-const OPERATIONAL_PREFIXES: [&str; 7] = [
+const OPERATIONAL_PREFIXES: [&str; 8] = [
     audit_head::PREFIX,
     "backup-job:",
     "consumer:backup/",
     "consumer:sink/",
     "dns-drain/",
+    proxied_writes::PREFIX,
     "restore",
     "site:",
 ];

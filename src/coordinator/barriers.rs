@@ -5,32 +5,44 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::admission::Admission;
 use crate::admission::pools::Queue;
+use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::{Execution, Subrequests, barrier};
 use crate::coordinator::executor::Executor;
 use crate::coordinator::frontiers::Frontiers;
+use crate::coordinator::global_quorum::query_region_vectors;
+use crate::coordinator::lookups::is_miss;
 use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
 use crate::coordinator::response::Response;
+use crate::model::access::Principal;
 use crate::model::errors::RegionError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::frontier::Frontier;
+use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::RegionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
-use crate::model::request::{Action, Request};
+use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::{Consistency, SessionToken};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
+
+/// Maximum wait for a region's version vectors. Allows for retransmissions on a route through hubs.
+const VECTORS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum delay of listings and misses after a restart. Most restarts involve no restored disk, so
+/// a backlog or a full disk must not make these reads unavailable.
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// State that the barriers of one node share.
 #[derive(Default)]
@@ -40,6 +52,8 @@ pub(crate) struct BarrierState {
     last_capture: Mutex<(u64, Arc<Frontier>)>,
     /// Exceeds [`PartitionTable::resyncs`] once this node has caught up with the other regions.
     recoveries: AtomicU64,
+    /// Whether a read has already waited for [`RESTART_DELAY_MAX`].
+    is_restart_delay_over: AtomicBool,
 }
 
 /// Adds barriers to the requests of object clients.
@@ -66,6 +80,7 @@ impl Barriers {
         if is_conditional(request) && Box::pin(self.is_enabled(request.timeout)).await {
             return Box::pin(self.release(executor, request, admission, deadline)).await;
         }
+        let was_ordered = self.is_ordered();
         let response = executor.execute(request, admission).await;
         let Ok(output) = &response.result else {
             return Ok(response);
@@ -83,29 +98,60 @@ impl Barriers {
                 Box::pin(self.acquire(subrequests, request, response.region, &output.session, timeout))
                     .await?;
             }
-            result if response.level != Some(Consistency::Eventual) => {
-                self.check_read(result, deadline).await?;
+            _ if response.level == Some(Consistency::Eventual) || (was_ordered && self.is_ordered()) => {}
+            result if response.region == self.identity.region && may_reveal_release(request, result) => {
+                if Box::pin(self.recover_for_unmarked_read(deadline)).await? {
+                    // A listing may have included a release without the writes that preceded it.
+                    return Ok(Box::pin(executor.execute(request, admission)).await);
+                }
             }
-            _ => {}
+            result => self.check_read(result, deadline).await?,
         }
         Ok(response)
     }
 
-    /// Delays the read of a release that a resync may have delivered ahead of its frontier.
+    /// Returns `false` if a resync or a restored disk may have put a release ahead of its frontier.
+    fn is_ordered(&self) -> bool {
+        let resyncs = self.partitions.resyncs.load(Ordering::Acquire);
+        self.barrier_state.recoveries.load(Ordering::Acquire) > resyncs
+            || (resyncs == 0 && self.local_replica.continuity.is_new())
+    }
+
+    /// Delays a listing or a miss, and returns whether this node has caught up in the meantime.
+    async fn recover_for_unmarked_read(&self, deadline: Instant) -> Result<bool, RegionError> {
+        if self.peers.levels.active() < FeatureLevel::V3 {
+            return Ok(false);
+        }
+        let is_delay_over = &self.barrier_state.is_restart_delay_over;
+        if self.partitions.resyncs.load(Ordering::Acquire) > 0 {
+            self.recover_for_read(deadline).await?;
+        } else if !is_delay_over.load(Ordering::Relaxed) {
+            let limit = Instant::now() + RESTART_DELAY_MAX;
+            let recovered = self.recover_for_read(limit.min(deadline)).await;
+            is_delay_over.fetch_or(recovered.is_err() && limit <= deadline, Ordering::Relaxed);
+        }
+        Ok(self.is_ordered())
+    }
+
+    /// Delays the read of a release that may be ahead of its frontier.
     pub(super) async fn check_read(
         &self,
         result: &QueryResult,
         deadline: Instant,
     ) -> Result<(), RegionError> {
         let is_release = matches!(result, QueryResult::Object(Some(found)) if found.version.is_release());
-        if !is_release || self.partitions.resyncs.load(Ordering::Acquire) == 0 {
+        if !is_release || self.is_ordered() {
             return Ok(());
         }
+        self.recover_for_read(deadline).await
+    }
+
+    async fn recover_for_read(&self, deadline: Instant) -> Result<(), RegionError> {
         let recovered = Box::pin(timeout_at(deadline, self.recover())).await;
         recovered.map_err(|_| {
             RegionError::unavailable(
-                "the object was written conditionally, and this region is still resyncing earlier \
-                 writes: try again, or use another region",
+                "this region is catching up after a restart or resync: try again, use another region, \
+                 or send Atoll-Consistency: eventual",
             )
         })
     }
@@ -186,17 +232,47 @@ impl Barriers {
             return;
         }
         let holders: Vec<RegionId> = self.peers.shipping().map(|peer| peer.region()).collect();
-        let mut has_caught_up = false;
+        let mut waits = Vec::new();
         for holder in holders {
-            has_caught_up |= Box::pin(self.catch_up_with(holder, PartitionScope::All)).await;
+            waits.push(async move {
+                // The last heartbeat can be older than the rows that a resync has delivered.
+                let is_synced = !self.is_ordered() && self.sync_with(holder).await;
+                is_synced || self.catch_up_with(holder, PartitionScope::All).await
+            });
         }
-        if has_caught_up {
+        if join_all(waits).await.contains(&true) {
             recoveries.fetch_max(resyncs + 1, Ordering::AcqRel);
         }
     }
 
+    /// Waits for all changes that `holder` had applied before the call. Returns `false` if `holder`
+    /// does not respond, or if its link fails first.
+    pub(super) async fn sync_with(&self, holder: RegionId) -> bool {
+        let Some(peer) = self
+            .peers
+            .region(&holder)
+            .filter(|_| self.peers.is_shipping(holder))
+        else {
+            return false;
+        };
+        let ids = Vec::from_iter(self.partitions.ids());
+        let query = Box::pin(query_region_vectors(peer, ids.clone(), ids));
+        let Ok(vectors) = timeout_at(Instant::now() + VECTORS_TIMEOUT, query).await else {
+            return false;
+        };
+        let mut applied = Frontier::default();
+        for partition in self.partitions.ids() {
+            let vector = vectors.get(&partition).cloned().unwrap_or_default();
+            applied.insert_vector(
+                partition,
+                &vector.without(&self.local_replica.replica_for(partition)),
+            );
+        }
+        self.wait_while_linked(&applied, holder).await
+    }
+
     /// Waits for the changes that `holder` has reported. Returns `false` if its link fails first.
-    pub(crate) async fn catch_up_with(&self, holder: RegionId, scope: PartitionScope) -> bool {
+    async fn catch_up_with(&self, holder: RegionId, scope: PartitionScope) -> bool {
         let Some(peer) = self.peers.region(&holder) else {
             return false;
         };
@@ -208,6 +284,10 @@ impl Barriers {
             vector.intersect(&self.peers.reachable_changes(partition));
             reported.insert_vector(partition, &vector);
         }
+        self.wait_while_linked(&reported, holder).await
+    }
+
+    async fn wait_while_linked(&self, frontier: &Frontier, holder: RegionId) -> bool {
         let link_failure = async {
             while self.peers.is_shipping(holder) {
                 sleep(SHIPMENT_TIMEOUT).await;
@@ -215,7 +295,7 @@ impl Barriers {
         };
         tokio::select! {
             biased;
-            () = self.frontiers.wait(&reported, holder) => true,
+            () = self.frontiers.wait(frontier, holder) => true,
             () = link_failure => false,
         }
     }
@@ -271,6 +351,34 @@ impl Barriers {
             let _ = self.replicas.catch_up_with_region(scope).await;
         }
     }
+}
+
+/// Returns a notice for operators if the cluster has buckets, but its feature level has no barriers.
+pub(crate) fn inactive_condition(peers: &PeerRegions, namespaces: &NamespaceCatalog) -> Option<Condition> {
+    if peers.levels.active() >= FeatureLevel::V3 || peers.levels.is_new_cluster() || peers.is_empty() {
+        return None;
+    }
+    let names = namespaces.configured();
+    let has_buckets = names
+        .iter()
+        .any(|name| namespaces.read(name, |config| config.bucket.is_some()));
+    has_buckets.then(|| Condition {
+        subject: Subject::Rows,
+        severity: Severity::Notice,
+        summary: "S3 locks do not protect other objects across regions below feature level 3".to_owned(),
+        remedy: "Upgrade all nodes and run `atoll upgrade finalize`. Until then, use each lock from one \
+                 region or in a `strong` bucket."
+            .to_owned(),
+    })
+}
+
+/// Returns whether a client's read is a listing or a miss. Both can show the effect of a release
+/// without returning a marked version.
+fn may_reveal_release(request: &Request, result: &QueryResult) -> bool {
+    let Action::Read(Query::Objects(query)) = &request.action else {
+        return false;
+    };
+    request.principal != Principal::Store && (query.key().is_none() || is_miss(request, result))
 }
 
 fn is_conditional(request: &Request) -> bool {

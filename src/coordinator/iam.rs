@@ -43,10 +43,21 @@ impl IamRecords {
         payload: Bytes,
         expected: &RegisterRow,
     ) -> Result<(), RegionError> {
+        self.write_expiring(record, payload, None, expected).await
+    }
+
+    /// Like [`Self::write`], with an optional expiration time.
+    pub(super) async fn write_expiring(
+        &self,
+        record: RecordId,
+        payload: Bytes,
+        expires_at: Option<WallTime>,
+        expected: &RegisterRow,
+    ) -> Result<(), RegionError> {
         let content = Content {
             content_type: "application/octet-stream".to_owned(),
             payload,
-            expires_at: None,
+            expires_at,
         };
         // A concurrent write in another region is kept as a sibling and also takes effect.
         let context = Some(expected.versions().iter().map(RegisterVersion::version).collect());

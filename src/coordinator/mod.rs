@@ -60,6 +60,7 @@ pub(crate) mod peers;
 pub(crate) mod placement_admin;
 pub mod placements;
 pub(crate) mod protection;
+pub(crate) mod proxied_writes;
 pub(crate) mod reader;
 pub(crate) mod region_admin;
 pub(crate) mod region_log;

@@ -74,12 +74,12 @@ impl Staleness {
     /// regions.
     fn staleness_bound(&self, execution: &Execution<'_>) -> Option<(Duration, &'static str)> {
         let request = execution.request;
+        if let Some(bound) = request.staleness_max {
+            return Some((bound, "Atoll-Max-Staleness-Ms"));
+        }
         // Neither returns data to a client.
         if matches!(request.action, Action::Read(Query::Barrier { .. })) || is_lookup(request) {
             return None;
-        }
-        if let Some(bound) = request.staleness_max {
-            return Some((bound, "Atoll-Max-Staleness-Ms"));
         }
         match execution.level {
             Some(Consistency::Eventual | Consistency::LocalQuorum) => {

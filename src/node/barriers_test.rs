@@ -8,6 +8,7 @@ use crate::model::frontier::Frontier;
 use crate::model::ids::PartitionId;
 use crate::model::replication::inbox::Blocked;
 use crate::model::vector::Dot;
+use crate::node::NodePorts;
 use crate::node::test_cluster::{ClusterNode, TestCluster, until};
 use crate::topology::frontier_waiter::{FrontierStatus, FrontierWaiter as _};
 
@@ -52,6 +53,14 @@ async fn start(nodes: usize) -> TestCluster {
     cluster
 }
 
+/// Waits until `us` has applied the writes of `eu`.
+async fn wait_for_home(cluster: &TestCluster) {
+    let home = cluster.node("us-1");
+    for (partition, vector) in cluster.node("eu-1").handles().partitions.vectors() {
+        until(async || home.partition_view(partition).vector.covers_all(&vector)).await;
+    }
+}
+
 async fn check_barriers(cluster: &TestCluster) {
     let eu = cluster.node("eu-1");
     let ap = cluster.node("ap-1");
@@ -88,19 +97,17 @@ async fn lock_guards_objects_in_other_partitions() {
 
     // After a resync, any write that the home has applied could be a dependency of a release.
     let ap = cluster.node("ap-1");
-    write_states(cluster.node("eu-1"), "resync").await;
-    for (partition, vector) in cluster.node("eu-1").handles().partitions.vectors() {
-        until(async || {
-            ap.handles()
-                .peers
-                .reachable_changes(partition)
-                .covers_all(&vector)
-        })
-        .await;
+    for (read, status) in [
+        ("GET /photos/ap-1", 200),
+        ("GET /photos?list-type=2", 200),
+        ("GET /photos/lock", 404),
+    ] {
+        write_states(cluster.node("eu-1"), read).await;
+        wait_for_home(&cluster).await;
+        ap.handles().partitions.resyncs.fetch_add(1, Ordering::AcqRel);
+        ap.s3(read, &[], "").await.expect(status);
+        assert_states(ap, read).await;
     }
-    ap.handles().partitions.resyncs.fetch_add(1, Ordering::AcqRel);
-    send(ap, "GET /photos/ap-1", &[], "").await;
-    assert_states(ap, "resync").await;
     cluster.stop().await;
 }
 
@@ -143,5 +150,39 @@ async fn lost_dependency_does_not_block_partition() {
             expected
         );
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn status_reports_missing_barriers_below_level_3() {
+    let builder = TestCluster::two_regions().ports(|_, ports| NodePorts {
+        supported_level: FeatureLevel::COMMIT_CHECKSUMS,
+        ..ports
+    });
+    let cluster = builder.start_with_bucket().await;
+    until(async || {
+        let health = cluster[0].request("GET /health/region", &[], "").await;
+        health.status == 200 && String::from_utf8_lossy(&health.body).contains("S3 locks")
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn restored_region_recovers_acknowledged_writes_before_returning_a_release() {
+    let mut cluster = Box::pin(start(1)).await;
+    let snapshot = cluster.disk("ap-1").snapshot();
+    cluster.node("ap-1").set_partitioned("eu", false).await;
+    write_states(cluster.node("eu-1"), "acknowledged").await;
+    cluster.converge().await;
+    cluster.stop_node("ap-1").await;
+    send(cluster.node("us-1"), "PUT /photos/commit", CREATE, "").await;
+    cluster.replace_disk("ap-1", snapshot);
+    cluster.start_nodes(&["ap-1"]).await;
+    let ap = cluster.node("ap-1");
+    until(async || ap.s3("GET /photos/commit", &[], "").await.status == 200).await;
+    assert_states(ap, "acknowledged").await;
     cluster.stop().await;
 }

@@ -13,6 +13,7 @@ use crate::model::ids::{Incarnation, PartitionId};
 #[derive(Debug, Default)]
 pub struct Continuity {
     is_intact: AtomicBool,
+    is_new: bool,
     has_torn_log: bool,
     /// The incarnation in which each partition was found to have all earlier writes.
     verified: RwLock<BTreeMap<PartitionId, Incarnation>>,
@@ -25,6 +26,7 @@ impl Continuity {
     pub fn new_store() -> Self {
         Self {
             is_intact: AtomicBool::new(true),
+            is_new: true,
             ..Self::default()
         }
     }
@@ -35,6 +37,11 @@ impl Continuity {
             has_torn_log: true,
             ..Self::default()
         }
+    }
+
+    /// Returns whether this process created the store, which rules out a restore.
+    pub(crate) fn is_new(&self) -> bool {
+        self.is_new
     }
 
     /// Returns whether the store has every committed write that it has acknowledged.

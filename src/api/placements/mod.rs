@@ -5,7 +5,6 @@
 
 mod channel;
 mod inbound;
-mod lock_holders;
 pub(super) mod native;
 mod outbound;
 mod redirect;
@@ -77,7 +76,6 @@ pub(crate) struct EngineRouter {
     counters: Arc<NodeCounters>,
     latencies: selection::Latencies,
     last_members: switching::LastMembers,
-    lock_holders: lock_holders::LockHolders,
     rejections: Arc<selection::Rejections>,
     /// The global engine's service. Weak, because that service owns the attached engines.
     global: OnceLock<BackReference<Apis>>,
@@ -90,7 +88,6 @@ impl EngineRouter {
             counters,
             latencies: selection::Latencies::default(),
             last_members: switching::LastMembers::default(),
-            lock_holders: lock_holders::LockHolders::default(),
             rejections: Arc::default(),
             global: OnceLock::new(),
         }

@@ -16,19 +16,21 @@ use crate::api::NativeApi;
 use crate::api::access::Caller;
 use crate::api::body::RequestBody;
 use crate::api::placements::channel::{self, Incoming, Outgoing, Permits, Side};
-use crate::api::placements::lock_holders::{Access, PREVIOUS_MEMBER_HEADER};
 use crate::api::placements::selection::PinKey;
-use crate::api::placements::switching::CATCH_UP_HEADER;
+use crate::api::placements::switching::{CATCH_UP_HEADER, PREVIOUS_MEMBER_HEADER};
 use crate::api::placements::{EngineRouter, Remote, Routed};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::relay::{decode_headers, encode_headers};
 use crate::api::s3::S3Port;
 use crate::api::server::{CountedResponse, Encrypted, OpenEndedResponse};
 use crate::auth::relay::{RelayCipher, StreamCipher};
+use crate::coordinator::proxied_writes::{self, Access, ProxiedWrites, Served};
 use crate::model::errors::RegionError;
 use crate::model::feature_level::FeatureLevel;
+use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
+use crate::ports::clock::Clock as _;
 use crate::ports::link::{Connection, Stream};
 use crate::topology::peer_node::PeerNode;
 use crate::wire::codec;
@@ -46,7 +48,8 @@ enum Failure {
     NotExecuted(&'static str),
     /// The member may have executed the request.
     Interrupted,
-    /// The client's body was truncated or too slow, or the member is overloaded.
+    /// The client's body was truncated or too slow, the member is overloaded, or this region
+    /// could not record the request.
     Final(Problem),
 }
 
@@ -92,6 +95,8 @@ struct Exchange<'a> {
     proxied: ProxiedRequest,
     access: Access,
     bucket: Option<Namespace>,
+    /// The writes that this region had proxied to the bucket before the request.
+    earlier_writes: ProxiedWrites,
     permits: Arc<Permits>,
 }
 
@@ -146,6 +151,7 @@ impl<'a> Exchange<'a> {
             },
             access: access(parts),
             bucket: remote.bucket.clone(),
+            earlier_writes: ProxiedWrites::default(),
             permits: Arc::new(Permits {
                 admission,
                 _queues: queues,
@@ -153,11 +159,80 @@ impl<'a> Exchange<'a> {
         })
     }
 
+    /// Returns the bucket of an S3 request, if the feature level supports barriers.
+    fn ordered_bucket(&self) -> Option<&Namespace> {
+        let level = self.api.data.relay.router.peers.levels.active();
+        self.bucket.as_ref().filter(|_| level >= FeatureLevel::V3)
+    }
+
+    /// Loads the bucket's earlier writes, and returns the members in order of preference.
+    async fn select_members(&mut self, remote: &Remote) -> Result<Vec<RegionId>, RegionError> {
+        let api = self.api;
+        if let Some(bucket) = self.ordered_bucket() {
+            let loaded = proxied_writes::load(&api.cluster.iam, bucket).await;
+            self.earlier_writes = loaded.map_err(|error| {
+                RegionError::unavailable(format!(
+                    "this region cannot select a member of the placement ({error}): nothing was \
+                     changed; try again, or use a member region"
+                ))
+            })?;
+        }
+        let preferred = self.earlier_writes.preferred_member(api.data.clock.now());
+        let mut members = api.engines.rank(remote);
+        members.sort_by_key(|member| Some(*member) != preferred);
+        Ok(members)
+    }
+
+    /// Sets the header that makes `member` catch up with the members that served earlier requests.
+    fn set_switch_header(&mut self, member: RegionId, now: WallTime) {
+        let earlier = &self.earlier_writes;
+        let switch = self
+            .bucket
+            .as_ref()
+            .and_then(|bucket| earlier.switch_to(member, bucket, now));
+        // The writes that precede a bucket's first conditional write are not recorded.
+        let is_first_release = self.bucket.is_some()
+            && self.access == Access::ConditionalWrite
+            && *earlier == ProxiedWrites::default();
+        let headers = &mut self.proxied.request.headers;
+        headers.retain(|(name, _)| name != CATCH_UP_HEADER && name != PREVIOUS_MEMBER_HEADER);
+        if let Some(switch) = switch {
+            let value = serde_json::to_string(&switch).expect("names and numbers are valid JSON");
+            headers.push((PREVIOUS_MEMBER_HEADER.to_owned(), value.into()));
+        } else if is_first_release || self.api.engines.last_members.get(self.proxied.engine) != Some(member) {
+            headers.push((CATCH_UP_HEADER.to_owned(), "true".into()));
+        }
+    }
+
+    /// Records for all nodes of this region that `member` has executed the request.
+    async fn record(&self, member: RegionId, sent_at: WallTime) -> Result<(), Failure> {
+        let Some(bucket) = self.ordered_bucket() else {
+            return Ok(());
+        };
+        let served = Served {
+            member,
+            access: self.access,
+            sent_at,
+            earlier: &self.earlier_writes,
+        };
+        let recorded = proxied_writes::record(&self.api.cluster.iam, bucket, &served).await;
+        recorded.map_err(|error| {
+            Failure::Final(Problem::from(RegionError::Unavailable {
+                reason: format!(
+                    "{member} executed the request, but this region could not record that ({}): \
+                     read the data to check, or use {member}",
+                    error.describe_as_step()
+                ),
+                outcome_unknown: self.access != Access::Read,
+            }))
+        })
+    }
+
     /// Tries the nodes in order, until one responds or a repetition would be unsafe.
     async fn run(&mut self, remote: &Remote, pin: Option<PinKey>, body: &mut RequestBody) -> HttpResult {
         let (api, placement) = (self.api, remote.placement);
         let mut connections = Vec::new();
-        for region in api.engines.rank(remote) {
+        for region in Box::pin(self.select_members(remote)).await? {
             connections.extend(api.engines.connections(region));
         }
         let mut earlier = None;
@@ -213,19 +288,8 @@ impl<'a> Exchange<'a> {
         body: &mut RequestBody,
     ) -> Result<Response<Body>, Failure> {
         let member = connection.peer().region;
-        let headers = &mut self.proxied.request.headers;
-        headers.retain(|(name, _)| name != CATCH_UP_HEADER && name != PREVIOUS_MEMBER_HEADER);
-        let api = self.api;
-        let holders = &api.engines.lock_holders;
-        if let Some(previous) = self
-            .bucket
-            .as_ref()
-            .and_then(|bucket| holders.header(bucket, member))
-        {
-            headers.push((PREVIOUS_MEMBER_HEADER.to_owned(), previous.into()));
-        } else if self.api.engines.last_members.get(self.proxied.engine) != Some(member) {
-            headers.push((CATCH_UP_HEADER.to_owned(), "true".into()));
-        }
+        let sent_at = self.api.data.clock.now();
+        self.set_switch_header(member, sent_at);
         let stream = timeout(ACCEPT_TIMEOUT, self.send_head(connection)).await;
         let stream = stream.map_err(|_| Failure::Interrupted)??;
         let (cipher, permits) = (
@@ -241,10 +305,11 @@ impl<'a> Exchange<'a> {
         if head.is_some() {
             self.api.engines.last_members.set(self.proxied.engine, member);
         }
-        if let (Some(bucket), Some(head)) = (&self.bucket, &head)
-            && matches!(head.status, 200..=299 | 412)
+        if head
+            .as_ref()
+            .is_some_and(|head| matches!(head.status, 200..=299 | 412))
         {
-            holders.record(bucket, member, self.access);
+            Box::pin(self.record(member, sent_at)).await?;
         }
         head.and_then(|head| self.response(head, incoming))
             .ok_or(Failure::Interrupted)

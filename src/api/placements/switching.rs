@@ -7,12 +7,24 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use crate::api::ApiService;
+use crate::coordinator::proxied_writes::MemberSwitch;
 use crate::coordinator::retries::Retry;
 use crate::model::binding::Location;
 use crate::model::ids::RegionId;
 
 /// Internal header that makes a member run [`catch_up`] before a proxied request.
 pub(super) const CATCH_UP_HEADER: &str = "atoll-catch-up";
+
+/// Internal header with a [`MemberSwitch`] in JSON.
+pub(super) const PREVIOUS_MEMBER_HEADER: &str = "atoll-previous-member";
+
+/// Returns whether a placement engine meets the condition in a [`PREVIOUS_MEMBER_HEADER`].
+pub(super) async fn can_take_over(engine: &ApiService, header: &[u8]) -> bool {
+    let Ok(switch) = serde_json::from_slice::<MemberSwitch>(header) else {
+        return false;
+    };
+    switch.prepare(&engine.0.native.data.executor).await
+}
 
 /// The member that last responded to a request that this node proxied, for each engine.
 #[derive(Default)]
@@ -37,11 +49,11 @@ impl LastMembers {
 }
 
 /// Waits until a placement engine has the writes of the other members. Skips unreachable members,
-/// so that the placement stays available during a partition, and returns them.
-pub(super) async fn catch_up(engine: &ApiService) -> Vec<RegionId> {
+/// so that the placement stays available during a partition.
+pub(super) async fn catch_up(engine: &ApiService) {
     let executor = engine.0.native.data.executor.as_ref();
     let Some(placement) = executor.scope.name() else {
-        return Vec::new();
+        return;
     };
     // A barrier without a key covers all partitions, so any namespace of the placement will do.
     let bound = executor.scope.global_namespaces.bindings.bound_to(placement);
@@ -54,7 +66,6 @@ pub(super) async fn catch_up(engine: &ApiService) -> Vec<RegionId> {
             admission: &admission,
             namespace,
         };
-        return retry.catch_up(None).await;
+        retry.catch_up(None).await;
     }
-    executor.forwarder.regions.all()
 }

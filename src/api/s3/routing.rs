@@ -61,7 +61,9 @@ pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>
     if remote.transit == Transit::Redirect {
         return Ok(Some(redirect(call, &remote, bucket)));
     }
-    remote.bucket = Namespace::new(caller.grant.tenant, bucket).ok();
+    remote.bucket = Namespace::new(caller.grant.tenant, bucket)
+        .ok()
+        .map(|own| call.resolve_bucket(own, bucket));
     let head = gateway::original(&call.head);
     let mut body = RequestBody::new(call.body.detach(), call.api.settings.body_timeout);
     let result = placements::proxy(&call.api.engines, &remote, (&caller, None), &head, &mut body).await;

@@ -197,3 +197,44 @@ async fn copies_run_on_a_node_that_hosts_both_buckets() {
     );
     fixture.finish().await;
 }
+
+/// A restarted proxy has no state in memory, like another node behind a load balancer.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn lock_holder_fails_over_only_to_a_member_with_its_writes() {
+    let mut fixture = Fixture::start(&[], "").await;
+    fixture.cluster[0]
+        .s3("PUT /state", &[], &located_in("eu"))
+        .await
+        .expect(200);
+    let us = fixture.us();
+    us.set_partitioned("fr", true).await;
+    us.s3("PUT /state/file", &[], "old").await.expect(200);
+    us.s3("PUT /state/lock", &[("if-none-match", "*")], "")
+        .await
+        .expect(200);
+    let fr = fixture.cluster.node("fr-1");
+    fr.s3("GET /state/lock", &[], "").await.expect(200);
+    fr.set_partitioned("de", true).await;
+    us.s3("PUT /state/file", &[], "new").await.expect(200);
+    us.set_partitioned("fr", false).await;
+
+    fixture.cluster.stop_node("us-1").await;
+    fixture.cluster.start_nodes(&["us-1"]).await;
+    let us = fixture.us();
+    us.set_partitioned("de", true).await;
+    us.api("GET /v1/data/shop/registers/a", &[], "").await.expect(404);
+    send(us, "GET /state/file", &[], "").await.expect(503);
+
+    // Once `fr` has been up to date, it no longer needs `de`. The record is up to a second ahead.
+    let fr = fixture.cluster.node("fr-1");
+    fr.set_partitioned("de", false).await;
+    tokio::time::sleep(Duration::from_millis(2500)).await;
+    let fresh = [("atoll-max-staleness-ms", "1000")];
+    fr.api("GET /v1/data/shop/registers", &fresh, "")
+        .await
+        .expect(200);
+    fr.set_partitioned("de", true).await;
+    assert!(us.s3("GET /state/file", &[], "").await.expect(200).body == "new");
+    fixture.finish().await;
+}

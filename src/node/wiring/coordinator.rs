@@ -7,7 +7,7 @@ use crate::coordinator::access_keys::AccessKeys;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::agreement::Agreement;
 use crate::coordinator::audit_head::AuditHeads;
-use crate::coordinator::barriers::Barriers;
+use crate::coordinator::barriers::{Barriers, inactive_condition};
 use crate::coordinator::bindings::Bindings;
 use crate::coordinator::buckets::Buckets;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
@@ -347,6 +347,10 @@ pub(crate) fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supe
         Arc::clone(&coordinator.kms_keys).start(supervisor);
         Arc::clone(&coordinator.upgrades).start(supervisor);
     }
+    let peers = Arc::clone(&node.peers);
+    let namespaces = Arc::clone(&node.namespaces);
+    node.conditions
+        .add_probe(move || inactive_condition(&peers, &namespaces));
     Arc::clone(&coordinator.usage_refresher).start(supervisor);
     Arc::clone(&coordinator.dropped_data).start(supervisor);
     DurabilityMonitor::start(Arc::clone(&coordinator.node_admin.surveyor), supervisor);

@@ -25,12 +25,13 @@ async fn reads_and_listings_depend_only_on_the_writes_in_each_partition() {
         .await;
     let us = cluster.node("us-1");
     for node in cluster.nodes() {
+        // The fixture skips the initial resync, which would wait for the links.
+        until(async || node.handles().peers.links().all(|link| link.is_up())).await;
         until(async || node.handles().peers.levels.active() >= FeatureLevel::V3).await;
     }
     let sessions = &us.coordinator().executor.guarantees.sessions;
     let region = us.handles().identity.region;
-    us.request_ok("PUT /v1/data/shop", r#"{"home_region": "us"}"#)
-        .await;
+    us.write("PUT /v1/data/shop", r#"{"home_region": "us"}"#).await;
     let first = us.request_ok(&format!("PUT {REGISTERS}/old"), "").await;
     let mut token = first.header("atoll-session").to_owned();
     let old = us.partition_of("shop", "old");

@@ -119,7 +119,7 @@ async fn first_write_of_a_new_cluster_replicates_its_outcome() {
     let body = r#"{"add": 7}"#;
     wait_until("the write waits for the feature level", async || {
         let response = cluster[0].request(target, &headers, body).await.expect(503);
-        let problem = response.json().to_string();
+        let problem = String::from_utf8_lossy(&response.body).into_owned();
         check(problem.contains("feature level"), &problem)
     })
     .await;

@@ -147,6 +147,7 @@ impl ClusterBuilder {
 
     /// Creates the CA and empty disks without starting any node.
     pub(crate) fn prepare(self) -> TestCluster {
+        capture_logs();
         let config = self.config();
         let disks = config
             .nodes()
@@ -406,6 +407,15 @@ impl Index<usize> for TestCluster {
 
     fn index(&self, index: usize) -> &ClusterNode {
         &self.nodes[index]
+    }
+}
+
+/// Adds the logs that `RUST_LOG` selects, if it is set, to the output of failed tests.
+fn capture_logs() {
+    if let Ok(filter) = tracing_subscriber::EnvFilter::try_from_default_env() {
+        let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
+        // Only the first test of the process installs the subscriber.
+        let _ = subscriber.with_test_writer().try_init();
     }
 }
 

@@ -355,7 +355,7 @@ impl Barriers {
 
 /// Returns a notice for operators if the cluster has buckets, but its feature level has no barriers.
 pub(crate) fn inactive_condition(peers: &PeerRegions, namespaces: &NamespaceCatalog) -> Option<Condition> {
-    if peers.levels.active() >= FeatureLevel::V3 || peers.levels.is_new_cluster() || peers.is_empty() {
+    if peers.levels.active() >= FeatureLevel::V3 || peers.levels.expects_activation() || peers.is_empty() {
         return None;
     }
     let names = namespaces.configured();

@@ -162,8 +162,8 @@ async fn status_reports_missing_barriers_below_level_3() {
     });
     let cluster = builder.start_with_bucket().await;
     until(async || {
-        let health = cluster[0].request("GET /health/region", &[], "").await;
-        health.status == 200 && String::from_utf8_lossy(&health.body).contains("S3 locks")
+        let status = cluster[0].request("GET /v1/cluster/status", &[], "").await;
+        String::from_utf8_lossy(&status.body).contains("S3 locks")
     })
     .await;
     cluster.stop().await;

@@ -63,6 +63,15 @@ impl ProxiedWrites {
         (now < written_at.plus(AFFINITY)).then_some(*member)
     }
 
+    /// Returns the operator's remedy if these writes can prevent a failover, or an empty string.
+    pub(crate) fn failover_advice(&self) -> &'static str {
+        if self.members.is_empty() {
+            return "";
+        }
+        ". This bucket uses conditional writes, so it fails over only to a member with its last writes. \
+         To abandon the writes of a lost member, run `atoll placement remove-region NAME REGION --force`"
+    }
+
     /// Returns the writes that `member` must have before it serves the bucket.
     pub(crate) fn switch_to(
         &self,

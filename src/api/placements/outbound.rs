@@ -276,9 +276,10 @@ impl<'a> Exchange<'a> {
         let regions: Vec<_> = remote.regions.iter().map(RegionId::as_str).collect();
         Err(Problem::from(RegionError::unavailable(format!(
             "placement {placement} cannot be reached from {} because {cause}: nothing was changed; \
-             try again, or send the request to {}",
+             try again, or send the request to {}{}",
             api.data.identity.region,
-            regions.join(" or ")
+            regions.join(" or "),
+            self.earlier_writes.failover_advice()
         ))))
     }
 

@@ -17,11 +17,11 @@ use crate::coordinator::handovers::Handovers;
 use crate::coordinator::regions::Regions;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::settings_store::{SettingsStore, setting_write, store_settings};
-use crate::model::bucket::BucketRejection;
+use crate::model::bucket::{BucketChange, BucketRejection};
 use crate::model::change::ConflictPolicy;
 use crate::model::decider::Decider;
 use crate::model::errors::RegionError;
-use crate::model::idempotency::Idempotency;
+use crate::model::idempotency::{Fingerprint, Idempotency};
 use crate::model::ids::Namespace;
 use crate::model::merge::MergeHandler;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration, Propagation};
@@ -73,6 +73,21 @@ impl Settings {
             keyed.scope.namespace = self.namespaces.settings_name(namespace);
         }
         let configuring = async {
+            if matches!(change.bucket.as_deref(), Some(BucketChange::Delete))
+                && let Some(mut keyed) = idempotency.take()
+            {
+                // The record identifies the deleted bucket, so that a retry spares its successor.
+                let deleted = Box::pin(self.settings_store.stored_fingerprint(&keyed)).await?;
+                let current = self.namespaces.get(namespace);
+                let id = current.bucket.as_ref().map_or(0, |bucket| bucket.id);
+                keyed.fingerprint = Fingerprint::from_parts(&[&id.to_le_bytes()[..]]);
+                match deleted {
+                    None => idempotency = Some(keyed),
+                    // The earlier deletion was rolled back, and must run again.
+                    Some(deleted) if deleted == keyed.fingerprint => {}
+                    Some(_) => return Ok(Configured::Stored(current)),
+                }
+            }
             match change.binding.as_deref().filter(|_| !change.is_drop) {
                 Some(binding) => Box::pin(self.bindings.execute(execution, binding)).await,
                 None => {

@@ -11,7 +11,7 @@ use crate::coordinator::replicas::Replicas;
 use crate::model::change::Content;
 use crate::model::errors::RegionError;
 use crate::model::hlc::Hlc;
-use crate::model::idempotency::Idempotency;
+use crate::model::idempotency::{Fingerprint, Idempotency};
 use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
@@ -28,7 +28,8 @@ use crate::partition::PartitionHandle;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::store::Family;
 use crate::storage::Database;
-use crate::storage::partition::StoredRows;
+use crate::storage::partition::{StoredRows, read_value};
+use crate::wire::idempotency::decode_record;
 use crate::wire::keys::idempotency::OutcomeKey;
 use crate::wire::namespace::{self, Setting, StoredSetting};
 
@@ -105,13 +106,25 @@ impl SettingsStore {
 
     /// Returns whether this region has stored the outcome of a drop with the same idempotency key.
     pub(crate) async fn is_retry(&self, idempotency: Option<&Idempotency>) -> Result<bool, RegionError> {
-        let Some(Idempotency { scope, .. }) = idempotency else {
+        let Some(keyed) = idempotency else {
             return Ok(false);
         };
+        Ok(self.stored_fingerprint(keyed).await?.is_some())
+    }
+
+    /// Returns the fingerprint of the change that this region has stored under the key of `keyed`.
+    pub(super) async fn stored_fingerprint(
+        &self,
+        keyed: &Idempotency,
+    ) -> Result<Option<Fingerprint>, RegionError> {
         self.catch_up().await?;
-        let (partition, scope) = (SYSTEM_PARTITION, scope.clone());
-        let key = OutcomeKey { partition, scope }.encode();
-        Ok(self.database.store.get(Family::Idempotency, &key)?.is_some())
+        let key = OutcomeKey {
+            partition: SYSTEM_PARTITION,
+            scope: keyed.scope.clone(),
+        };
+        let store = self.database.store.as_ref();
+        let record = read_value(store, Family::Idempotency, &key.encode(), decode_record)?;
+        Ok(record.map(|record| record.fingerprint))
     }
 
     /// Returns a write that reserves a bucket's name among all tenants. Concurrent claims for one

@@ -64,13 +64,12 @@ impl Call {
         level: Option<Consistency>,
         change: BucketChange,
     ) -> Request {
-        let is_update = matches!(change, BucketChange::Change { .. });
-        let idempotency = self.settings_idempotency(bucket).filter(|_| is_update);
+        let is_creation = matches!(change, BucketChange::Create(_));
+        let idempotency = self.settings_idempotency(bucket).filter(|_| !is_creation);
         let change = NamespaceChange {
             home_region: home.map(Some),
             default_consistency: level.map(|level| level.name().to_owned()),
-            claims_global_name: self.api.settings.s3_global_names
-                && matches!(change, BucketChange::Create(_)),
+            claims_global_name: self.api.settings.s3_global_names && is_creation,
             bucket: Some(Box::new(change)),
             ..NamespaceChange::default()
         };

@@ -102,6 +102,17 @@ async fn replayed_multipart_requests_include_checksums() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn retry_does_not_delete_a_recreated_bucket() {
+    let client = start().await;
+    client.call("PUT /other").await.expect(200);
+    attempt(&client, 1, "DELETE /other", &[], "").await;
+    client.call("HEAD /other").await.expect(404);
+    client.call("PUT /other").await.expect(200);
+    attempt(&client, 2, "DELETE /other", &[], "").await;
+    client.call("HEAD /other").await.expect(200);
+}
+
 #[test]
 fn only_an_unshared_endpoint_identifies_a_region() {
     let us: RegionId = "us".parse().unwrap();

@@ -220,7 +220,14 @@ async fn denied_anonymous_request_counts_once_against_the_rate_limit() {
     });
     let server = server.await;
     for (status, code) in [(403, "AccessDenied"), (403, "AccessDenied"), (503, "SlowDown")] {
-        let put = send(&server.node, "PUT /photos/k", &[], "").await;
+        // A lookup of the missing bucket would take long enough to refill the rate limit.
+        let put = send(
+            &server.node,
+            "PUT /photos/k",
+            &[("atoll-consistency", "eventual")],
+            "",
+        )
+        .await;
         assert_s3_error(&put, status, code);
     }
 }

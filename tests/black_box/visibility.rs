@@ -197,8 +197,12 @@ async fn strong_is_selected_per_bucket_or_per_request() {
     s3(eu, "GET /plain/k", &[("atoll-consistency", "strict")], "")
         .await
         .expect(400);
-    let misspelled = tagging("atoll:consistency", "strict");
-    s3(us, "PUT /plain?tagging", &[], &misspelled).await.expect(400);
+    for misspelled in [
+        tagging("atoll:consistency", "strict"),
+        tagging("atoll:consistancy", "strong"),
+    ] {
+        s3(us, "PUT /plain?tagging", &[], &misspelled).await.expect(400);
+    }
     cli(&["consistency", "by-tag", "local_quorum"])
         .expect(0)
         .expect_stderr(&["eu-west"]);

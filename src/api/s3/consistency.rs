@@ -86,6 +86,13 @@ impl ConsistencySettings {
                     let is_enabled = parsed.map_err(|_| invalid(READ_AFTER_CREATE_TAG, "true, false"))?;
                     settings.read_after_create = Some(is_enabled);
                 }
+                // A misspelled name must not leave the bucket weaker than the client expects.
+                Some(name) if name.starts_with("atoll:") => {
+                    return Err(invalid(
+                        "name",
+                        &format!("{LEVEL_TAG}, {READ_AFTER_CREATE_TAG} if it starts with atoll:"),
+                    ));
+                }
                 _ => {}
             }
         }

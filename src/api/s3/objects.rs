@@ -108,7 +108,11 @@ pub(super) struct Written {
 }
 
 impl Written {
-    pub(super) fn new(call: &Call, applied: &[Applied], versioning: Versioning) -> Self {
+    pub(super) fn new(call: &Call, applied: &[Applied], current: Versioning) -> Self {
+        let versioning = match applied.last().map(|applied| &applied.effect) {
+            Some(WriteEffect::Object(original)) => *original,
+            _ => current,
+        };
         let written = applied.last().and_then(|applied| applied.version);
         let id = written
             .filter(|_| versioning == Versioning::Enabled)

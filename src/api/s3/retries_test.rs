@@ -32,6 +32,25 @@ fn tagging(value: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
+async fn retry_reports_the_version_of_the_first_attempt_after_versioning_changed() {
+    let client = Client::start().await;
+    for (key, status) in [("a", "Enabled"), ("b", "Suspended"), ("c", "Enabled")] {
+        let mut calls = Vec::new();
+        for method in ["PUT", "DELETE"] {
+            let target = format!("{method} /photos/{key}");
+            calls.push((attempt(&client, 1, &target, &[], "").await, target));
+        }
+        client.set_versioning(status).await;
+        for (first, target) in calls {
+            let retried = attempt(&client, 2, &target, &[], "").await;
+            for name in [VERSION, "x-amz-delete-marker"] {
+                assert_eq!(retried.headers.get(name), first.headers.get(name), "{target}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn retry_does_not_undo_later_settings() {
     let client = start().await;
     let versioning =

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::bucket::BucketRevision;
+use crate::model::bucket::{BucketRevision, Versioning};
 use crate::model::change::ConflictPolicy;
 use crate::model::frontier::Frontier;
 use crate::model::hlc::WallTime;
@@ -282,6 +282,9 @@ impl Transaction {
         match &mut outcome {
             Ok(results) => {
                 for (result, write) in results.iter_mut().zip(&self.writes) {
+                    if !self.has_explicit_key() && result.effect == WriteEffect::Written {
+                        result.effect = WriteEffect::for_retries(&write.operation);
+                    }
                     match &write.operation {
                         Operation::PutObject { version, .. } => result.tag = Some(version.etag.clone()),
                         Operation::TagObject { id, .. }
@@ -411,6 +414,22 @@ pub enum WriteEffect {
     },
     /// The removed object version was a delete marker.
     DeleteMarkerRemoved,
+    /// An object was written or deleted as in a bucket with this versioning state, which can change
+    /// before a retry. Appears only in the outcomes of implicit keys, which need feature level 3.
+    Object(Versioning),
+}
+
+impl WriteEffect {
+    fn for_retries(operation: &Operation) -> Self {
+        match operation {
+            Operation::PutObject {
+                keeps_versions: true, ..
+            } => Self::Object(Versioning::Enabled),
+            Operation::PutObject { .. } => Self::Object(Versioning::Suspended),
+            Operation::RemoveObjectVersion { .. } => Self::Object(Versioning::Off),
+            _ => Self::Written,
+        }
+    }
 }
 
 /// Reason that a write was rejected.

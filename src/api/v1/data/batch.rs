@@ -131,7 +131,13 @@ impl OperationEffect {
             (WriteEffect::Parts { added, removed }, _) => {
                 (result.set, result.removed) = (Some(*added), Some(*removed));
             }
-            (WriteEffect::Written | WriteEffect::Counter { .. } | WriteEffect::DeleteMarkerRemoved, _) => {}
+            (
+                WriteEffect::Written
+                | WriteEffect::Counter { .. }
+                | WriteEffect::DeleteMarkerRemoved
+                | WriteEffect::Object(_),
+                _,
+            ) => {}
         }
         result
     }

@@ -39,10 +39,7 @@ impl MixedCluster {
                 .all(|node| !node.handles().peers.list().is_provisional())
         })
         .await;
-        // A region cannot complete its initial resync once another region has stopped.
-        for node in cluster.nodes() {
-            until(async || !node.coordinator().executor.replicas.is_resyncing()).await;
-        }
+        cluster.wait_for_resync().await;
         Self { cluster, outdated }
     }
 

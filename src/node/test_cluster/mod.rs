@@ -163,12 +163,16 @@ impl ClusterBuilder {
         }
     }
 
-    /// Starts all nodes, as [`TestCluster::start_nodes`] does.
+    /// Starts all nodes, as [`TestCluster::start_nodes`] does. With several regions, also waits for
+    /// the initial resync.
     pub(crate) async fn start(self) -> TestCluster {
         let mut cluster = self.prepare();
         let ids: Vec<NodeId> = cluster.disks.keys().copied().collect();
         let names: Vec<&str> = ids.iter().map(NodeId::as_str).collect();
         cluster.start_nodes(&names).await;
+        if cluster.config.regions().len() > 1 {
+            cluster.wait_for_resync().await;
+        }
         cluster
     }
 
@@ -372,6 +376,13 @@ impl TestCluster {
                 .find(|index| self.nodes[*index].leads(partition))
         };
         wait_until(&description, async || leader().ok_or("no leader")).await
+    }
+
+    /// Waits until no running node needs a resync. Until then, a new region fails its probe and
+    /// cannot tolerate the loss of another region, although some partitions already accept writes.
+    pub(crate) async fn wait_for_resync(&self) {
+        let is_resyncing = |node: &ClusterNode| node.coordinator().executor.replicas.is_resyncing();
+        until(async || !self.nodes.iter().any(is_resyncing)).await;
     }
 
     /// Waits until all running replicas of each partition have the same rows and version vector.

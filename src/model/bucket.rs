@@ -99,6 +99,16 @@ impl BucketRevision {
 }
 
 impl Bucket {
+    /// Bits of an ID that differ between the attempts of one request. A retry after a deletion must not
+    /// reuse the ID, which would revive the deleted bucket's uploads.
+    pub const ATTEMPT_MASK: u64 = 0xffff << 48;
+
+    /// Returns the part of the ID that identifies the request that created the bucket.
+    #[must_use]
+    pub fn request_bits(&self) -> u64 {
+        self.id & !Self::ATTEMPT_MASK
+    }
+
     #[must_use]
     pub fn revision(&self) -> BucketRevision {
         BucketRevision {

@@ -159,11 +159,12 @@ impl NamespaceChange {
     }
 
     /// Returns whether this change is a retry of the request that created the current bucket. All
-    /// attempts of a request propose the same bucket ID. The default ID identifies no request.
+    /// attempts of a request propose IDs with the same [`Bucket::request_bits`].
+    /// The default ID identifies no request.
     #[must_use]
     pub fn has_created(&self, current: &NamespaceConfiguration) -> bool {
         matches!((self.bucket.as_deref(), &current.bucket), (Some(BucketChange::Create(new)), Some(existing))
-            if new.id != 0 && new.id == existing.id && new.owner == existing.owner)
+            if new.id != 0 && new.request_bits() == existing.request_bits() && new.owner == existing.owner)
     }
 
     /// Returns the configuration that results from applying this change to `current`.

@@ -21,7 +21,6 @@ use crate::api::s3::call::{Authorized, Call, OpenBucket, time};
 use crate::api::s3::consistency::ConsistencySettings;
 use crate::api::s3::errors::{error, not_implemented};
 use crate::api::s3::locations::{self, LOCATION_DEFAULT};
-use crate::api::s3::retries::Invocation;
 use crate::api::s3::{acl, lock};
 use crate::auth::ANONYMOUS_ID;
 use crate::model::access::Principal;
@@ -215,10 +214,7 @@ pub(super) async fn create(
         selected = Some((state, locations::select(api, &name, location.as_deref()).await?));
     }
     let mut bucket = Bucket {
-        id: call
-            .invocation
-            .as_ref()
-            .map_or_else(|| api.entropy.next_u64(), Invocation::bucket_id),
+        id: call.new_bucket_id(),
         changes: 0,
         created: api.clock.now(),
         versioning: Versioning::Off,

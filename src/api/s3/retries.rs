@@ -20,7 +20,7 @@ use crate::api::s3::headers::header_text;
 use crate::api::s3::objects::{Deleted, Written};
 use crate::api::s3::{completion, copy, guard, multipart};
 use crate::coordinator::retries::{Retry, unknown_outcome};
-use crate::model::bucket::{ObjectQuery, Versioning};
+use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
 use crate::model::errors::RegionError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
@@ -75,11 +75,6 @@ impl Invocation {
         })
     }
 
-    /// Returns the ID of the bucket that the call creates.
-    pub(super) fn bucket_id(&self) -> u64 {
-        u64::from_le_bytes(std::array::from_fn(|index| self.id.0[index]))
-    }
-
     /// `position` and `step` distinguish several writes of the call to one key.
     fn idempotency(&self, bucket: &Namespace, key: &str, position: usize, step: &str) -> Idempotency {
         let step = format!("{position}/{step}");
@@ -103,6 +98,16 @@ impl Invocation {
 }
 
 impl Call {
+    /// Returns the ID of the bucket that this attempt creates.
+    pub(super) fn new_bucket_id(&self) -> u64 {
+        let random = self.api.entropy.next_u64();
+        let Some(invocation) = &self.invocation else {
+            return random;
+        };
+        let shared = u64::from_le_bytes(std::array::from_fn(|index| invocation.id.0[index]));
+        shared ^ (random & Bucket::ATTEMPT_MASK)
+    }
+
     /// Returns the invocation if every node supports implicit idempotency keys.
     pub(super) fn recorded_invocation(&self) -> Option<&Invocation> {
         let levels = &self.api.regions.peers.levels;

@@ -51,6 +51,20 @@ async fn retry_reports_the_version_of_the_first_attempt_after_versioning_changed
 }
 
 #[tokio::test(start_paused = true)]
+async fn retried_creation_does_not_revive_the_uploads_of_a_deleted_bucket() {
+    let client = Client::start().await;
+    attempt(&client, 1, "PUT /videos", &[], "").await;
+    let created = client.call("POST /videos/k?uploads").await.expect(200);
+    client.call("DELETE /videos").await.expect(204);
+    attempt(&client, 2, "PUT /videos", &[], "").await;
+    let part = format!(
+        "PUT /videos/k?partNumber=1&uploadId={}",
+        texts(&created, "UploadId")[0]
+    );
+    client.call(&part).await.expect(404);
+}
+
+#[tokio::test(start_paused = true)]
 async fn retry_does_not_undo_later_settings() {
     let client = start().await;
     let versioning =

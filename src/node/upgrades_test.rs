@@ -39,7 +39,7 @@ impl MixedCluster {
                 .all(|node| !node.handles().peers.list().is_provisional())
         })
         .await;
-        cluster.wait_for_resync().await;
+        cluster.converge().await;
         Self { cluster, outdated }
     }
 

@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::config::ClusterConfig;
@@ -163,15 +164,20 @@ impl ClusterBuilder {
         }
     }
 
-    /// Starts all nodes, as [`TestCluster::start_nodes`] does. With several regions, also waits for
-    /// the initial resync.
+    /// Starts all nodes, as [`TestCluster::start_nodes`] does. Requests race with the initial resync,
+    /// but the first fault [waits for it](ClusterNode::wait_until_formed).
     pub(crate) async fn start(self) -> TestCluster {
         let mut cluster = self.prepare();
         let ids: Vec<NodeId> = cluster.disks.keys().copied().collect();
         let names: Vec<&str> = ids.iter().map(NodeId::as_str).collect();
         cluster.start_nodes(&names).await;
         if cluster.config.regions().len() > 1 {
-            cluster.wait_for_resync().await;
+            let replicas = |node: &ClusterNode| Arc::clone(&node.coordinator().executor.replicas);
+            let founders: Vec<_> = cluster.nodes.iter().map(replicas).collect();
+            let founders = Arc::new(Mutex::new(founders));
+            for node in &mut cluster.nodes {
+                node.resyncing_founders = Arc::clone(&founders);
+            }
         }
         cluster
     }
@@ -356,6 +362,7 @@ impl TestCluster {
     /// Stops a node gracefully and keeps its disk.
     pub(crate) async fn stop_node(&mut self, name: &str) {
         let index = self.index_of(name);
+        self.nodes[index].wait_until_formed().await;
         self.nodes.remove(index).shut_down(STOP_TIMEOUT).await;
         self.stopped_before.insert(node_id(name));
     }
@@ -378,20 +385,15 @@ impl TestCluster {
         wait_until(&description, async || leader().ok_or("no leader")).await
     }
 
-    /// Waits until no running node needs a resync. Until then, a new region fails its probe and
-    /// cannot tolerate the loss of another region, although some partitions already accept writes.
-    pub(crate) async fn wait_for_resync(&self) {
-        let is_resyncing = |node: &ClusterNode| node.coordinator().executor.replicas.is_resyncing();
-        until(async || !self.nodes.iter().any(is_resyncing)).await;
-    }
-
-    /// Waits until all running replicas of each partition have the same rows and version vector.
+    /// Waits until all running replicas of each partition have the same rows and version vector, and
+    /// no replica needs its initial resync.
     pub(crate) async fn converge(&self) {
         let is_same = |partition: PartitionId| {
             let holders = self.nodes.iter().filter(|node| node.holds(partition));
             let views = holders.map(|node| node.partition_view(partition));
             let states: Vec<_> = views.map(|view| (view.digest_root, view.vector)).collect();
-            states.windows(2).all(|pair| pair[0] == pair[1])
+            let is_resynced = |node: &ClusterNode| node.handles().groups.is_resynced(partition);
+            self.nodes.iter().all(is_resynced) && states.windows(2).all(|pair| pair[0] == pair[1])
         };
         wait_until("the replicas converge", async || {
             let different: Vec<_> = self.config.partitions.ids().filter(|id| !is_same(*id)).collect();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
@@ -13,6 +14,7 @@ use super::{Disk, until, wait_until};
 use crate::api::s3::client_test as s3;
 use crate::api::test_client::{Headers, TestResponse, send};
 use crate::config::ClusterConfig;
+use crate::coordinator::replicas::Replicas;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, NodeId, PartitionId, ReplicaId};
 use crate::model::partitioning::partition_of;
@@ -35,6 +37,8 @@ pub(crate) struct ClusterNode {
     pub(crate) disk: Disk,
     /// A handle to object storage, separate from the handle that serves S3 requests.
     pub(crate) objects: Objects,
+    /// The nodes that started the cluster together and may still be in their initial resync.
+    pub(super) resyncing_founders: Arc<Mutex<Vec<Arc<Replicas>>>>,
     assembly: Assembly,
     /// Prevents leftover tasks from writing to the disk after the node has stopped.
     fence: Arc<Fence>,
@@ -63,6 +67,7 @@ impl ClusterNode {
             id,
             disk,
             objects: wiring::objects::build(assembly.handles(), assembly.coordinator(), config),
+            resyncing_founders: Arc::default(),
             assembly,
             fence,
         }
@@ -157,9 +162,21 @@ impl ClusterNode {
         decode_response(&response.unwrap()).unwrap()
     }
 
+    /// Waits for the initial resync of a new cluster, which cannot complete without the other regions.
+    /// Call this before injecting a fault. Later resyncs are ignored.
+    pub(crate) async fn wait_until_formed(&self) {
+        Box::pin(until(async || {
+            let mut founders = self.resyncing_founders.lock();
+            founders.retain(|replicas| replicas.is_resyncing());
+            founders.is_empty()
+        }))
+        .await;
+    }
+
     /// Pauses or resumes the link to `region`, and waits until this node has disconnected or
     /// reconnected.
     pub(crate) async fn set_partitioned(&self, region: &str, is_partitioned: bool) {
+        self.wait_until_formed().await;
         let peer = region.parse().unwrap();
         self.coordinator()
             .replication_admin

@@ -31,6 +31,8 @@ const SILENCE_CONFIRMATION_MS: u64 = 200;
 /// Time to connect despite lost handshake packets, or to elect a leader. Shorter than the default
 /// request timeout, so that a request can continue without the peer afterward.
 const RECOVERY_MS: u64 = 4000;
+/// Time to dial a peer that has already reconnected: a dial timeout, the longest backoff and a handshake.
+const REDIAL_MS: u64 = 12_000;
 
 const AUTH_KEY_MISMATCH: &str = "the peer's auth.key differs from this node's, so access keys created on one node may not \
      work on the other: copy the same file to all nodes and run `atoll config reload`";
@@ -424,8 +426,15 @@ impl Link {
         if !self.is_reachable(now, timeout_ms) {
             return self.is_reachable(now, RECOVERY_MS);
         }
-        let stable_since = self.inner.lock().stable_since;
-        stable_since.is_none_or(|at| now.millis_since(at) < RECOVERY_MS)
+        let inner = self.inner.lock();
+        let limit_ms = if inner.outbound.is_some() {
+            RECOVERY_MS
+        } else {
+            REDIAL_MS
+        };
+        inner
+            .stable_since
+            .is_none_or(|at| now.millis_since(at) < limit_ms)
     }
 
     /// Returns whether a message from the peer arrived within the last `timeout_ms`.

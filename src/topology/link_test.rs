@@ -68,6 +68,16 @@ fn silence_is_confirmed_only_after_queued_messages_could_be_read() {
 }
 
 #[test]
+fn returning_peer_is_awaited_throughout_the_dial_backoff() {
+    let link = new_link();
+    for (ms, is_awaited) in [(0, true), (11_000, true), (12_000, false)] {
+        let now = Tick::from_millis(ms);
+        link.on_message(now);
+        assert_eq!(link.has_just_changed(now, 1500), is_awaited);
+    }
+}
+
+#[test]
 fn start_and_pause_excuse_silence_for_a_limited_time() {
     let at = Tick::from_millis;
     let link = new_link();

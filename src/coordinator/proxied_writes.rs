@@ -63,6 +63,11 @@ impl ProxiedWrites {
         (now < written_at.plus(AFFINITY)).then_some(*member)
     }
 
+    /// Returns the members whose writes another member needs before it serves the bucket.
+    pub(crate) fn members(&self) -> impl Iterator<Item = RegionId> + '_ {
+        self.members.keys().copied()
+    }
+
     /// Returns the operator's remedy if these writes can prevent a failover, or an empty string.
     pub(crate) fn failover_advice(&self) -> &'static str {
         if self.members.is_empty() {
@@ -88,6 +93,8 @@ impl ProxiedWrites {
         })
     }
 
+    /// Records a request. The member that served it replaces the members whose writes it had.
+    /// Only a conditional write starts or extends the record.
     fn add(&mut self, served: &Served<'_>, now: WallTime) {
         if served.access == Access::ConditionalWrite && self.expires_at < now.plus(LOCK_DURATION_MAX) {
             self.expires_at = now.plus(LOCK_DURATION_MAX + AFFINITY);
@@ -96,12 +103,7 @@ impl ProxiedWrites {
             return;
         }
         let count = self.members.len();
-        // An entry that was in the future may also stand for writes that followed the switch.
-        self.members.retain(|member, at| {
-            *member == served.member
-                || *at > served.sent_at
-                || served.earlier.members.get(member) != Some(&*at)
-        });
+        self.members.retain(|member, at| !served.replaces(*member, *at));
         let has_new_writes = served.access != Access::Read || self.members.len() < count;
         let bound = now.plus(CLOCK_MARGIN);
         let recorded = self.members.get(&served.member);
@@ -118,6 +120,16 @@ pub(crate) struct Served<'a> {
     pub(crate) sent_at: WallTime,
     /// The writes that the member had when it accepted the request.
     pub(crate) earlier: &'a ProxiedWrites,
+}
+
+impl Served<'_> {
+    /// Returns whether the serving member had all writes that `other` executed up to `written_until`.
+    fn replaces(&self, other: RegionId, written_until: WallTime) -> bool {
+        let was_required = self.earlier.members.get(&other) == Some(&written_until);
+        // A bound that was still in the future may also cover writes that followed this request.
+        let was_complete = written_until <= self.sent_at;
+        other != self.member && was_required && was_complete
+    }
 }
 
 fn record_of(iam: &IamRecords, bucket: &Namespace) -> RecordId {

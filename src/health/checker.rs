@@ -238,7 +238,25 @@ impl HealthChecker {
                 let is_unhealthy = is_member && engine.checker.check().state == RegionState::Unhealthy;
                 is_unhealthy.then(|| format!("the engine of placement {name} is unhealthy"))
             });
-        pending.chain(unhealthy)
+        pending.chain(unhealthy).chain(self.failover_warnings())
+    }
+
+    /// Describes the placements with buckets that wait for an unreachable member. Bucket names are
+    /// omitted, because probes are unauthenticated.
+    fn failover_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (name, member) in self.monitor.blocked_failovers(self.clock.tick()) {
+            if self
+                .peers
+                .region(&member)
+                .is_some_and(|peer| self.peers.is_down(peer))
+            {
+                warnings.push(format!(
+                    "a bucket in placement {name} cannot fail over without the last writes of {member}"
+                ));
+            }
+        }
+        warnings
     }
 
     /// Describes the progress of a resync, and of this region's admission to the cluster.

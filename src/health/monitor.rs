@@ -12,6 +12,7 @@ use crate::model::health::{
     Transition, aggregate,
 };
 use crate::model::ids::{NodeId, PartitionId, RegionId};
+use crate::model::placement::PlacementName;
 use crate::model::tick::Tick;
 use crate::ports::store::Committer;
 use crate::telemetry::counts::Counter;
@@ -22,6 +23,8 @@ use crate::telemetry::counts::Counter;
 const PROCESS_PAUSE_THRESHOLD_MS: u64 = 2_000;
 /// How long another node's health report remains valid. The value spans several polling intervals.
 const NODE_REPORT_TTL_MS: u64 = 5_000;
+/// How long a blocked failover is reported. A load balancer then lets clients test the node again.
+const BLOCKED_FAILOVER_TTL_MS: u64 = 60_000;
 /// Number of state transitions retained. Covers a day of intermittent faults with little memory.
 const TRANSITION_HISTORY_MAX: usize = 256;
 
@@ -43,6 +46,8 @@ pub struct HealthMonitor {
     staleness_percent: u64,
     shed: Counter,
     are_requests_stalled: AtomicBool,
+    /// When a proxied request last failed while it needed the writes of a placement's member.
+    blocked_failovers: Mutex<BTreeMap<(PlacementName, RegionId), Tick>>,
     /// Latest health report from each other node in the region, with the time it was received.
     node_reports: Mutex<BTreeMap<NodeId, (Tick, NodeHealth)>>,
 }
@@ -91,6 +96,7 @@ impl HealthMonitor {
             staleness_percent,
             shed: Counter::default(),
             are_requests_stalled: AtomicBool::new(false),
+            blocked_failovers: Mutex::default(),
             node_reports: Mutex::default(),
         }
     }
@@ -123,6 +129,18 @@ impl HealthMonitor {
 
     pub(super) fn are_requests_stalled(&self) -> bool {
         self.are_requests_stalled.load(Ordering::Relaxed)
+    }
+
+    /// Records that no region accepted a proxied request that needed the writes of `member`.
+    pub(crate) fn on_failover_blocked(&self, placement: PlacementName, member: RegionId, now: Tick) {
+        self.blocked_failovers.lock().insert((placement, member), now);
+    }
+
+    /// Returns the placements and members of the failovers that were blocked recently.
+    pub(super) fn blocked_failovers(&self, now: Tick) -> Vec<(PlacementName, RegionId)> {
+        let mut blocked = self.blocked_failovers.lock();
+        blocked.retain(|_, at| now.millis_since(*at) <= BLOCKED_FAILOVER_TTL_MS);
+        blocked.keys().copied().collect()
     }
 
     /// Returns how long this node had been unhealthy at the last check, or 0 in any other state.

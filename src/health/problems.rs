@@ -40,6 +40,10 @@ const REMEDIES: &[(&str, &str)] = &[
     ("requests are stalled", NODES),
     ("leader leases", NODES),
     (
+        "cannot fail over",
+        "Restore the member region. If it is lost, run `atoll placement remove-region NAME REGION --force`.",
+    ),
+    (
         "has stopped",
         "Fix the cause shown in the node's log. The partition retries every minute.",
     ),

@@ -78,15 +78,38 @@ pub(in crate::api) async fn proxy(
     result
 }
 
-fn access(parts: &Parts) -> Access {
-    let conditions = ["if-match", "if-none-match", "if-unmodified-since"];
+/// Classifies a request. `body` is empty if the body is streamed.
+fn access(parts: &Parts, body: &[u8]) -> Access {
     if parts.method.is_safe() {
         Access::Read
-    } else if conditions.iter().any(|name| parts.headers.contains_key(*name)) {
+    } else if has_conditional_header(parts) || is_conditional_bulk_delete(parts, body) {
         Access::ConditionalWrite
     } else {
         Access::Write
     }
+}
+
+fn has_conditional_header(parts: &Parts) -> bool {
+    let source = parts
+        .headers
+        .get("x-amz-copy-source")
+        .and_then(|value| value.to_str().ok());
+    let source = source.map(|source| format!("/{}", source.replace("%2F", "/")));
+    let is_self_copy = source.is_some_and(|source| source.ends_with(parts.uri.path()));
+    parts.headers.keys().any(|name| {
+        let name = name.as_str();
+        matches!(name, "if-match" | "if-none-match" | "if-unmodified-since")
+            || name.starts_with("x-amz-if-match-")
+            || (is_self_copy && name.starts_with("x-amz-copy-source-if-"))
+    })
+}
+
+fn is_conditional_bulk_delete(parts: &Parts, body: &[u8]) -> bool {
+    let mut parameters = parts.uri.query().unwrap_or_default().split('&');
+    parameters.any(|parameter| matches!(parameter, "delete" | "delete="))
+        && ["<ETag>", "<Size>", "<LastModifiedTime>"]
+            .into_iter()
+            .any(|tag| String::from_utf8_lossy(body).contains(tag))
 }
 
 /// An admitted request that is being proxied.
@@ -130,6 +153,7 @@ impl<'a> Exchange<'a> {
                     .await?
             }
         };
+        let access = access(parts, &body);
         let request = RelayedRequest {
             method: parts.method.to_string(),
             uri: parts.uri.to_string(),
@@ -149,7 +173,7 @@ impl<'a> Exchange<'a> {
                 length,
                 stream_key: None,
             },
-            access: access(parts),
+            access,
             bucket: remote.bucket.clone(),
             earlier_writes: ProxiedWrites::default(),
             permits: Arc::new(Permits {
@@ -272,6 +296,12 @@ impl<'a> Exchange<'a> {
                 "an earlier attempt with this idempotency key",
                 region,
             ));
+        }
+        let checker = &api.cluster.inspector.status.checker;
+        for member in self.earlier_writes.members() {
+            checker
+                .monitor
+                .on_failover_blocked(placement, member, checker.clock.tick());
         }
         let regions: Vec<_> = remote.regions.iter().map(RegionId::as_str).collect();
         Err(Problem::from(RegionError::unavailable(format!(
@@ -397,4 +427,32 @@ fn unknown_outcome(subject: &str, region: RegionId) -> Problem {
         ),
         outcome_unknown: true,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conditions_on_the_target_make_a_write_conditional() {
+        for (uri, name, body, is_conditional) in [
+            ("/b/k", "x-amz-if-match-size", "", true),
+            ("/b/source", "x-amz-copy-source-if-match", "", true),
+            ("/b/k", "x-amz-copy-source-if-match", "", false),
+            ("/b?delete", "accept", "<ETag>1</ETag>", true),
+            ("/b?delete", "accept", "<Key>k</Key>", false),
+            ("/b/k?uploadId=1", "accept", "<ETag>1</ETag>", false),
+        ] {
+            let request = axum::http::Request::post(uri)
+                .header(name, "1")
+                .header("x-amz-copy-source", "b/source");
+            let (parts, ()) = request.body(()).unwrap().into_parts();
+            let found = access(&parts, body.as_bytes());
+            assert_eq!(
+                found == Access::ConditionalWrite,
+                is_conditional,
+                "{uri} {name} {body}"
+            );
+        }
+    }
 }

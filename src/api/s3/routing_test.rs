@@ -225,7 +225,7 @@ async fn lock_holder_fails_over_only_to_a_member_with_its_writes() {
     us.set_partitioned("de", true).await;
     us.api("GET /v1/data/shop/registers/a", &[], "").await.expect(404);
     send(us, "GET /state/file", &[], "").await.expect(503);
-    crate::node::test_cluster::until(async || {
+    until(async || {
         let probe = us.request("GET /health/region?partial=503", &[], "").await;
         probe.status == 503 && probe.json()["reasons"].to_string().contains("cannot fail over")
     })

@@ -119,6 +119,10 @@ async fn sdk_retries_return_the_original_outcome() {
     isolated.attempt(2, us).await.expect(503);
     isolated.attempt(3, eu).await.expect(200);
     sdk("PUT shop/new", &[], "a").attempt(1, us).await.expect(200);
+    // The unreachable home may have applied the first attempt of a conditional write.
+    let conditional = sdk("PUT shop/isolated", &[("If-Match", "*")], "b");
+    let rejection = conditional.attempt(2, eu).await.expect(503).text();
+    assert!(!rejection.contains("nothing was changed"), "{rejection}");
     eu.resume_all().await;
     cluster.converged().await;
     let replayed = isolated.attempt(4, us).await.expect(200);

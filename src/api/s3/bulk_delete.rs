@@ -130,7 +130,7 @@ pub(super) async fn delete(
     let mut output = DeleteObjectsOutput::default();
     for (_, object, outcome) in outcomes {
         if outcome.is_err() || input.delete.quiet != Some(true) {
-            report(&mut output, object, outcome);
+            report(call, &mut output, object, outcome);
         }
     }
     Ok(S3Response::new(output))
@@ -164,7 +164,12 @@ async fn execute(call: &Call, object: &ObjectIdentifier, admitted: Admitted) -> 
     outcome
 }
 
-fn report(output: &mut DeleteObjectsOutput, object: ObjectIdentifier, outcome: S3Result<Deleted>) {
+fn report(
+    call: &Call,
+    output: &mut DeleteObjectsOutput,
+    object: ObjectIdentifier,
+    outcome: S3Result<Deleted>,
+) {
     match outcome {
         Ok(deleted) => output.deleted.get_or_insert_default().push(DeletedObject {
             delete_marker: deleted.is_marker.then_some(true),
@@ -174,7 +179,7 @@ fn report(output: &mut DeleteObjectsOutput, object: ObjectIdentifier, outcome: S
         }),
         Err(err) => output.errors.get_or_insert_default().push(FailedObject {
             code: Some(err.code().as_str().to_owned()),
-            message: err.message().map(str::to_owned),
+            message: err.message().map(|message| call.qualify_error(message)),
             key: Some(object.key),
             version_id: object.version_id,
         }),

@@ -68,7 +68,7 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Optio
     }
     let corrected = match is_error {
         true if sts::is_sts_request(call) => sts::as_error(&document, status, &call.id),
-        true => with_request_id(&document, &call.id),
+        true => with_request_id(&call.qualify_error(&document), &call.id),
         false if is_attributes => without_quotes(&document),
         false => location
             .and_then(|url| post_response(&document, &url))

@@ -161,6 +161,17 @@ impl Call {
             .is_some_and(|invocation| invocation.is_retry)
     }
 
+    /// Limits an error's claim that nothing was changed to this attempt, if the attempt is a retry.
+    /// An SDK reports only its last error, and an earlier attempt may have been applied.
+    pub(super) fn qualify_error(&self, text: &str) -> String {
+        if !self.is_retry() {
+            return text.to_owned();
+        }
+        let unknown = "retry had no effect, but an earlier attempt may have been applied";
+        text.replace("nothing was changed", &format!("this {unknown}"))
+            .replace("Nothing was changed", &format!("This {unknown}"))
+    }
+
     /// Returns this region if no other region can have executed an earlier attempt. An SDK sends
     /// all attempts to one host, and a proxy cannot change the host of a signed request.
     fn region_of_earlier_attempts(&self) -> Option<RegionId> {

@@ -282,8 +282,11 @@ impl Transaction {
         match &mut outcome {
             Ok(results) => {
                 for (result, write) in results.iter_mut().zip(&self.writes) {
-                    if !self.has_explicit_key() && result.effect == WriteEffect::Written {
-                        result.effect = WriteEffect::for_retries(&write.operation);
+                    if !self.has_explicit_key()
+                        && result.effect != WriteEffect::DeleteMarkerRemoved
+                        && let Some(versioning) = versioning_of(&write.operation)
+                    {
+                        result.effect = WriteEffect::Object(versioning);
                     }
                     match &write.operation {
                         Operation::PutObject { version, .. } => result.tag = Some(version.etag.clone()),
@@ -419,16 +422,15 @@ pub enum WriteEffect {
     Object(Versioning),
 }
 
-impl WriteEffect {
-    fn for_retries(operation: &Operation) -> Self {
-        match operation {
-            Operation::PutObject {
-                keeps_versions: true, ..
-            } => Self::Object(Versioning::Enabled),
-            Operation::PutObject { .. } => Self::Object(Versioning::Suspended),
-            Operation::RemoveObjectVersion { .. } => Self::Object(Versioning::Off),
-            _ => Self::Written,
-        }
+/// Returns a versioning state in which a PUT or DELETE of an object becomes `operation`.
+fn versioning_of(operation: &Operation) -> Option<Versioning> {
+    match operation {
+        Operation::PutObject {
+            keeps_versions: true, ..
+        } => Some(Versioning::Enabled),
+        Operation::PutObject { .. } => Some(Versioning::Suspended),
+        Operation::RemoveObjectVersion { .. } => Some(Versioning::Off),
+        _ => None,
     }
 }
 

@@ -22,12 +22,7 @@ pub struct CatalogLoader {
 impl CatalogLoader {
     fn catalogs(&self) -> impl Iterator<Item = &dyn Catalog> {
         let namespaces = &*self.namespaces;
-        let own: [&dyn Catalog; 4] = [
-            namespaces,
-            &namespaces.restore,
-            &namespaces.dns_drains,
-            &namespaces.link_caps,
-        ];
+        let own: [&dyn Catalog; 3] = [namespaces, &namespaces.restore, &namespaces.dns_drains];
         let access = self.access.as_deref().map(|access| access as &dyn Catalog);
         access.into_iter().chain(own)
     }

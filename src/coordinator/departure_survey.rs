@@ -25,7 +25,6 @@ use crate::model::vector::Dot;
 use crate::peers::query;
 use crate::ports::chunks::ChunkPage;
 use crate::ports::link::Connection;
-use crate::ports::link::Priority;
 use crate::ports::store::Store;
 use crate::region::RaftHandles;
 use crate::storage::partition::{ReadError, commits_from};
@@ -288,11 +287,7 @@ impl DepartureSurvey {
         let mut intact = Vec::new();
         while intact.len() < ids.len() {
             let remaining = &ids[intact.len()..];
-            let Ok(chunks) = self
-                .chunk_replicator
-                .get_chunks(source, remaining, Priority::Background)
-                .await
-            else {
+            let Ok(chunks) = self.chunk_replicator.get_chunks(source, remaining).await else {
                 break;
             };
             intact.extend(chunks.iter().map(Option::is_some));
@@ -381,10 +376,7 @@ impl DepartureSurvey {
             .map(ChunkSource::Node)
             .chain([ChunkSource::Packs])
         {
-            let found = self
-                .chunk_replicator
-                .get_chunks(&source, &[id], Priority::Foreground)
-                .await;
+            let found = self.chunk_replicator.get_chunks(&source, &[id]).await;
             if let Some(chunk) = found.into_iter().flatten().flatten().next() {
                 return Ok(chunk.bytes().clone());
             }

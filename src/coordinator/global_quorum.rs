@@ -72,9 +72,7 @@ impl GlobalQuorum {
         let is_local_commit = written
             .version()
             .is_some_and(|version| version.region == self.identity.region);
-        for partition in scope.partitions(self.identity.partitions) {
-            self.shippers.expedite(partition);
-        }
+        self.shippers.ship_now();
         if mutation::is_on(Mutation::RespondBeforeMajority) {
             return;
         }

@@ -9,8 +9,6 @@ mod barriers_test;
 mod bootstrap;
 #[cfg(test)]
 mod buckets_test;
-#[cfg(test)]
-mod callbacks_test;
 mod cold;
 mod configuration;
 mod consumer_metrics;
@@ -29,8 +27,6 @@ mod encryption;
 mod erasure_metrics;
 #[cfg(test)]
 mod escrow_test;
-#[cfg(test)]
-mod exposure_test;
 #[cfg(test)]
 mod failover_test;
 mod fence;

@@ -194,7 +194,6 @@ impl Objects {
                 admission,
             )
             .await
-            .map(drop)
     }
 
     /// Reads a chunk that a row of `partition` refers to, from any node that has it.

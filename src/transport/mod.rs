@@ -10,14 +10,12 @@
 //!
 //! Frames are opaque to this module.
 
-pub mod cap;
 pub mod certificates;
 pub mod https;
 pub mod tls;
 
 mod accept;
 mod config;
-mod congestion;
 mod connection;
 mod dial;
 mod error;
@@ -26,9 +24,6 @@ mod permits;
 mod quic;
 pub(crate) mod reasons;
 mod rejections;
-mod reorder;
-mod send_buffer;
-mod socket;
 mod stream;
 mod trust;
 

@@ -21,7 +21,6 @@ pub enum Subject {
     Disks,
     /// Access keys, KMS keys and policies.
     Access,
-    Network,
 }
 
 /// The urgency of a [`Condition`]. No severity fails a probe. Only append variants.

@@ -120,6 +120,9 @@ struct Arguments {
     /// Check that a new object is found after a restart or a process pause.
     #[arg(long, conflicts_with_all = ["seed", "scenario", "round_trips"])]
     lookups: bool,
+    /// Check that a region with a backlog sends at the rate of its bandwidth cap.
+    #[arg(long, conflicts_with_all = ["seed", "scenario", "round_trips", "lookups"])]
+    caps: bool,
     /// Run each seed twice to check determinism.
     #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations", "scenarios"])]
     twice: bool,
@@ -183,6 +186,7 @@ fn main() -> ExitCode {
         }
         None if arguments.topologies => hubs::traffic::compare(),
         None if arguments.round_trips => handoffs::round_trips::check(nodes),
+        None if arguments.caps => handoffs::caps::check(nodes),
         None if arguments.lookups => {
             handoffs::lookups::check(arguments.first..arguments.first + arguments.seeds, nodes)
         }

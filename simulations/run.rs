@@ -270,6 +270,12 @@ pub fn network_paths(mix: &Mix) -> Paths {
                 bytes_per_second: None,
                 is_blocked: false,
                 is_firewalled: !cluster.hubs.are_neighbors(from.region, to.region),
+                // With random faults, the spokes are behind NAT.
+                drops_dials: mix.hubs > 0
+                    && mix.faults.any_enabled()
+                    && from.region != to.region
+                    && !cluster.hubs.is_hub(to.region)
+                    && cluster.hubs.is_hub(from.region),
             };
             paths.insert((*from, *to), path);
         }

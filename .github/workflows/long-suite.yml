@@ -29,6 +29,7 @@ jobs:
           - { part: three-nodes, cache: test }
           - { part: jepsen, cache: test }
           - { part: instructions, cache: test }
+          - { part: links, cache: test }
           - { part: compose, cache: test }
           - { part: package, cache: test }
           - { part: chart, cache: check }

@@ -15,7 +15,9 @@ import tempfile
 import time
 from pathlib import Path
 
+import links
 import report
+import wan
 from load import UNLIMITED, WORKLOADS, Failed, generate
 from systems import SYSTEMS, Atoll
 
@@ -33,7 +35,7 @@ def parse_options():
     parser.add_argument("--binary", type=os.path.abspath)
     parser.add_argument("--build", default="release build")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
-    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
+    parser.add_argument("--workloads", nargs="+", choices=[*WORKLOADS, "links"], default=[*WORKLOADS, "links"])
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.5)
     parser.add_argument("--data", type=os.path.abspath, default=tempfile.gettempdir())
@@ -148,6 +150,12 @@ def run_rounds(options):
             system.close()
             if shutil.disk_usage(options.data).free < FREE_BYTES_MIN:
                 shutil.rmtree(system.directory)
+    if "links" in options.workloads:
+        if wan.is_supported():
+            results["links"] = links.compare(options)
+            report.save(results, options.output / "results.json")
+        else:
+            progress(f"skipped the links: {links.UNSUPPORTED}")
     return results
 
 
@@ -156,13 +164,19 @@ def main():
     options = parse_options()
     with tempfile.TemporaryDirectory(prefix="atoll-peers-", dir=options.data) as options.data:
         results = json.loads(options.results.read_text()) if options.results else run_rounds(options)
-        if not results["runs"]:
+        rates = results.get("links", {})
+        if not results["runs"] and not rates:
             sys.exit("scripts/bench-peers: the selected systems support none of the selected workloads")
-        print(report.details(results), report.summary(results), sep="\n\n", flush=True)
-        if options.publish:
-            report.publish(results)
+        if results["runs"]:
+            print(report.details(results), report.summary(results), sep="\n\n", flush=True)
+            if options.publish:
+                report.publish(results)
+        if rates:
+            print(f"\n{report.link_table(rates)}", flush=True)
+            if options.publish:
+                report.publish_links(results)
         progress("finished; removing temporary data")
-    return any("failure" in run or run["errors"] for run in results["runs"])
+    return any(None in row.values() for row in rates.values()) or any("failure" in run or run["errors"] for run in results["runs"])
 
 
 sys.exit(main())

@@ -145,3 +145,16 @@ def publish(results):
     replace_section(manual, "summary", conditions(results), summary(results), *images)
     replace_section(manual, "details", details(results))
     replace_section(Path("README.md"), "summary", *(image.replace("../", "docs/") for image in images[:1]), summary(results), conditions(results))
+
+
+def link_table(rates):
+    systems = list(next(iter(rates.values())))
+    rows = [[link, *("failed" if mbit is None else number(mbit) for mbit in row.values())] for link, row in rates.items()]
+    return table(["Link", *(f"{system}, Mbit/s" for system in systems)], "|---|" + "--:|" * len(systems), rows)
+
+
+def publish_links(results):
+    """Updates the replication rates, which can be measured without the other workloads."""
+    text = f"Measured once per link on {results['date']} with {results['machine']}. Atoll: {results['build']}."
+    for path in "README.md", "docs/reference/performance.md":
+        replace_section(Path(path), "links", link_table(results["links"]), textwrap.fill(text, 100))

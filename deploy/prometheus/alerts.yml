@@ -96,6 +96,15 @@ groups:
           summary: "{{ $labels.region }} is {{ $value | humanizeDuration }} behind {{ $labels.peer }}"
           runbook_url: docs/operations/alerts.md#atolllagging
 
+      - alert: AtollDataInOneRegion
+        # Set the threshold to your recovery point objective.
+        expr: max by (region) (atoll_exposure_oldest_seconds{direction="outgoing"}) > 900
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Data has existed only in {{ $labels.region }} for {{ $value | humanizeDuration }}"
+          runbook_url: docs/operations/alerts.md#atolldatainoneregion
+
       - alert: AtollLogNearlyFull
         # Half of [replication] log_retention_bytes.
         expr: atoll_log_bytes > 4294967296

@@ -360,6 +360,21 @@ tests:
               summary: Files of backup main were damaged
               runbook_url: docs/operations/alerts.md#atollbackupdamaged
 
+  - name: data in one region
+    interval: 1m
+    input_series:
+      - series: atoll_exposure_oldest_seconds{region="us-east", direction="outgoing"}
+        values: "0+60x30"
+    alert_rule_test:
+      - {eval_time: 15m, alertname: AtollDataInOneRegion, exp_alerts: []}
+      - eval_time: 20m
+        alertname: AtollDataInOneRegion
+        exp_alerts:
+          - exp_labels: {severity: page, region: us-east}
+            exp_annotations:
+              summary: Data has existed only in us-east for 20m 0s
+              runbook_url: docs/operations/alerts.md#atolldatainoneregion
+
   - name: backup missing chunks
     interval: 1m
     input_series:

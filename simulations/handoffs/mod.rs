@@ -5,6 +5,7 @@
 //! after they are healed, every request must also succeed, and a new object must be readable in
 //! every region at once (decision 0103).
 
+pub mod caps;
 mod client;
 pub mod lookups;
 pub mod round_trips;

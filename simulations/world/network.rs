@@ -10,8 +10,11 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use atoll::model::ids::ClusterName;
-use atoll::ports::link::{CloseCode, Connection, DialTarget, LinkError, Network, PeerIdentity};
+use atoll::model::ids::{ClusterName, RegionId};
+use atoll::ports::link::{
+    BandwidthCaps, CloseCode, Connection, DialTarget, LinkError, Network, PeerIdentity,
+};
+use atoll::transport::cap::Caps;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -49,6 +52,8 @@ pub struct Path {
     pub is_blocked: bool,
     /// Whether the topology forbids direct connections. Dialing is then a violation.
     pub is_firewalled: bool,
+    /// Whether the destination is behind NAT, so that only the destination can open connections.
+    pub drops_dials: bool,
 }
 
 impl Path {
@@ -84,6 +89,8 @@ struct Listener {
 #[derive(Default)]
 struct State {
     listeners: BTreeMap<Site, Arc<Listener>>,
+    /// The bandwidth caps of the latest process at each site.
+    caps: BTreeMap<Site, Arc<Caps>>,
     wires: Vec<Weak<Wire>>,
     /// Time of the last idle check.
     idle_checked_at: Moment,
@@ -158,11 +165,23 @@ impl Fabric {
     pub fn open(&self, site: Site) -> SimNetwork {
         let listener = Arc::<Listener>::default();
         self.lock().listeners.insert(site, Arc::clone(&listener));
+        self.lock().caps.remove(&site);
         SimNetwork {
             fabric: self.clone(),
             site,
             listener,
         }
+    }
+
+    pub fn caps(&self, site: Site) -> Arc<Caps> {
+        Arc::clone(self.lock().caps.entry(site).or_default())
+    }
+
+    /// Returns the bytes that the nodes of one region have sent to another region under a cap.
+    pub fn capped_bytes(&self, from: RegionId, to: RegionId) -> u64 {
+        let state = self.lock();
+        let senders = state.caps.iter().filter(|(site, _)| site.region == from);
+        senders.map(|(_, caps)| caps.of(to).counted_bytes()).sum()
     }
 
     pub fn identity(&self, site: Site) -> PeerIdentity {
@@ -255,7 +274,8 @@ impl Network for SimNetwork {
         tokio::time::sleep(outbound_delay).await;
         let listener = fabric.lock().listeners.get(&peer).cloned();
         let is_blocked = directions.iter().any(|direction| direction.lock().is_blocked);
-        let Some(listener) = listener.filter(|_| !is_blocked) else {
+        let drops_dials = directions[0].lock().drops_dials;
+        let Some(listener) = listener.filter(|_| !is_blocked && !drops_dials) else {
             tokio::time::sleep(DIAL_TIMEOUT).await;
             return Err(LinkError::TimedOut);
         };
@@ -279,6 +299,14 @@ impl Network for SimNetwork {
             }
         }
         None
+    }
+
+    fn set_bandwidth_caps(&self, caps: &BandwidthCaps) {
+        self.fabric.caps(self.site).replace(caps);
+    }
+
+    fn capped_bytes(&self, region: RegionId) -> u64 {
+        self.fabric.caps(self.site).of(region).counted_bytes()
     }
 
     async fn shutdown(&self) {

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll::ports::link::{
-    CloseCode, Connection, FrameReceiver, FrameSender, LinkError, PeerIdentity, Stream,
+    CloseCode, Connection, FrameReceiver, FrameSender, LinkError, PeerIdentity, Priority, Stream,
 };
+use atoll::transport::cap::Cap;
 use atoll::wire::messages::Message;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -28,6 +29,8 @@ struct Pipe {
     frames: VecDeque<(Moment, Bytes)>,
     bytes: usize,
     last_due: Moment,
+    /// Bytes of the next frame that have passed a bandwidth cap. `None` until a cap slices a frame.
+    sliced_bytes: Option<usize>,
     /// Whether the sender was dropped.
     is_finished: bool,
     /// Whether the receiver was dropped.
@@ -87,6 +90,8 @@ pub struct Wire {
     identities: [PeerIdentity; 2],
     /// Network paths, indexed by receiving side.
     towards: [Direction; 2],
+    /// Bandwidth caps, indexed by sending side.
+    caps: [Arc<Cap>; 2],
     state: Mutex<State>,
     changed: [Notify; 2],
 }
@@ -104,6 +109,10 @@ impl Wire {
             sites,
             identities: sites.map(|site| fabric.identity(site)),
             towards: towards.map(Arc::clone),
+            caps: [
+                fabric.caps(dialer).of(acceptor.region),
+                fabric.caps(acceptor).of(dialer.region),
+            ],
             state: Mutex::default(),
             changed: Default::default(),
         });
@@ -208,6 +217,10 @@ impl Wire {
     fn record(&self, side: usize, stream: u64, frame: &[u8]) -> bool {
         let mut state = self.lock();
         if state.sent_bytes == [0, 0] {
+            // The next frame determines the purpose of a callback.
+            if matches!(Message::decode(frame), Ok(Message::Callback)) {
+                return false;
+            }
             state.is_opaque = matches!(
                 Message::decode(frame),
                 Ok(Message::OpenTunnel(_) | Message::Placement(_))
@@ -275,6 +288,7 @@ impl Side {
                 handle: Arc::clone(handle),
                 id,
                 is_announced: false,
+                priority: Priority::default(),
             }),
             receiver: Box::new(Receiver {
                 handle: Arc::clone(handle),
@@ -399,9 +413,16 @@ struct Sender {
     handle: Arc<Side>,
     id: u64,
     is_announced: bool,
+    priority: Priority,
 }
 
 impl Sender {
+    fn on_sliced(&self, bytes: usize) {
+        if let Some(pipes) = self.handle.wire.lock().streams.get_mut(&self.id) {
+            pipes[1 - self.handle.side].sliced_bytes = Some(bytes);
+        }
+    }
+
     /// Waits until the stream's flow control window has capacity for `bytes`.
     async fn wait_for_capacity(&self, bytes: usize) -> Result<(), LinkError> {
         let (wire, side) = (&self.handle.wire, self.handle.side);
@@ -430,7 +451,20 @@ impl Sender {
 
 #[async_trait]
 impl FrameSender for Sender {
+    fn set_priority(&mut self, priority: Priority) {
+        self.priority = priority;
+    }
+
     async fn send(&mut self, frame: Bytes) -> Result<(), LinkError> {
+        let cap = &self.handle.wire.caps[self.handle.side];
+        let mut unsent = frame.len();
+        while unsent > 0 {
+            self.handle.check()?;
+            unsent -= cap.admit(self.priority, unsent).await;
+            if unsent > 0 {
+                self.on_sliced(frame.len() - unsent);
+            }
+        }
         self.wait_for_capacity(frame.len()).await?;
         let is_first = !std::mem::replace(&mut self.is_announced, true);
         let (wire, side) = (&self.handle.wire, self.handle.side);
@@ -455,6 +489,7 @@ impl FrameSender for Sender {
         let arriving = (pipe.last_due, frame);
         let bytes = copies * arriving.1.len();
         pipe.bytes += bytes;
+        pipe.sliced_bytes = pipe.sliced_bytes.and(Some(0));
         pipe.frames.extend(std::iter::repeat_n(arriving, copies));
         let changed = Arc::clone(&pipe.changed);
         state.bytes += bytes;
@@ -487,6 +522,13 @@ struct Receiver {
 
 #[async_trait]
 impl FrameReceiver for Receiver {
+    fn partial_bytes(&self) -> usize {
+        let state = self.handle.wire.lock();
+        let pipe = state.streams.get(&self.id).map(|pipes| &pipes[self.handle.side]);
+        pipe.and_then(|pipe| Some(pipe.sliced_bytes? + pipe.bytes))
+            .unwrap_or(0)
+    }
+
     async fn receive(&mut self) -> Result<Option<Bytes>, LinkError> {
         let (wire, side) = (&self.handle.wire, self.handle.side);
         loop {

@@ -115,7 +115,7 @@ impl Queue {
             Self::ForwardedWrites => ("forwarded_writes", limits::FORWARDED_WRITE_SLOTS_MAX),
             Self::Merges => ("merges", limits::MERGES_MAX),
             Self::ProxiedRequests => ("proxied_requests", limits::PROXIED_REQUESTS_MAX),
-            Self::ProxyWindows => ("proxy_windows", limits::PROXY_LARGE_WINDOWS_MAX),
+            Self::ProxyWindows => ("proxy_windows", limits::PROXY_WINDOW_STEPS_MAX),
         }
     }
 

@@ -21,6 +21,7 @@ fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
         cluster::merge_handlers::ENDPOINTS,
         cluster::kms::ENDPOINTS,
         cluster::dns::ENDPOINTS,
+        cluster::link_caps::ENDPOINTS,
         topology::ENDPOINTS,
         auth::ENDPOINTS,
         health::ENDPOINTS,

@@ -98,6 +98,7 @@ impl Restore<'_> {
             let kind = match kind.as_str() {
                 "consumer" => "named consumers",
                 "dead-letter" => "dead letters",
+                "link-cap" => "bandwidth caps",
                 "erased" => "erasure receipts",
                 "erasing" => "unfinished erasures",
                 other => other,

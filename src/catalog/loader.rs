@@ -22,7 +22,12 @@ pub struct CatalogLoader {
 impl CatalogLoader {
     fn catalogs(&self) -> impl Iterator<Item = &dyn Catalog> {
         let namespaces = &*self.namespaces;
-        let own: [&dyn Catalog; 3] = [namespaces, &namespaces.restore, &namespaces.dns_drains];
+        let own: [&dyn Catalog; 4] = [
+            namespaces,
+            &namespaces.restore,
+            &namespaces.dns_drains,
+            &namespaces.link_caps,
+        ];
         let access = self.access.as_deref().map(|access| access as &dyn Catalog);
         access.into_iter().chain(own)
     }

@@ -13,6 +13,7 @@ pub mod homes;
 pub(crate) mod iam_values;
 pub mod key_usage;
 pub(crate) mod kms_keys;
+pub(crate) mod link_caps;
 pub mod loader;
 pub(crate) mod merge_handlers;
 pub mod namespace_usage;

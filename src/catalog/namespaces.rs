@@ -11,6 +11,7 @@ use parking_lot::RwLock;
 
 use crate::catalog::bindings::BindingCatalog;
 use crate::catalog::dns_drains::DnsDrains;
+use crate::catalog::link_caps::LinkCaps;
 use crate::catalog::restore::{self, RestoreState};
 use crate::catalog::system_records::{self, Catalog, read_all};
 use crate::model::binding::{Binding, BindingState};
@@ -67,6 +68,7 @@ pub struct NamespaceCatalog {
     global: Option<Arc<Self>>,
     pub restore: RestoreState,
     pub(crate) dns_drains: DnsDrains,
+    pub(crate) link_caps: LinkCaps,
 }
 
 #[derive(Debug, Default)]

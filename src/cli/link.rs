@@ -1,4 +1,4 @@
-//! `atoll link`: pauses and resumes replication between the endpoint's region and a peer region.
+//! `atoll link`: pauses, resumes and caps the link between the endpoint's region and a peer region.
 
 use clap::Subcommand;
 
@@ -9,10 +9,10 @@ use crate::model::ids::RegionId;
 /// Subcommands of `link`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum LinkCommand {
-    /// Pause replication to and from REGION for maintenance or failure drills; persists across
-    /// restarts
+    /// Pause the link to REGION until it is resumed, even across restarts; changes still travel
+    /// through other regions
     #[command(
-        after_help = "Example: pause replication between us-east and eu-west while both keep serving requests
+        after_help = "Example: pause the link between us-east and eu-west while both keep serving requests
   atoll link pause eu-west --endpoint http://127.0.0.1:8101"
     )]
     Pause {
@@ -24,14 +24,38 @@ pub(crate) enum LinkCommand {
         /// Peer region
         region: RegionId,
     },
+    /// Limit the bandwidth to and from REGION; persists across restarts
+    #[command(
+        after_help = "Example: allow 200 Mbit/s in each direction between us-east and eu-west
+  atoll link cap eu-west 200 --endpoint http://127.0.0.1:8101"
+    )]
+    Cap {
+        /// Peer region
+        region: RegionId,
+        /// Maximum rate in each direction, in Mbit/s, shared by all nodes and placements
+        #[arg(value_parser = parse_mbit, allow_negative_numbers = true)]
+        mbit: u32,
+    },
+    /// Remove the bandwidth cap
+    Uncap {
+        /// Peer region
+        region: RegionId,
+    },
+}
+
+fn parse_mbit(text: &str) -> Result<u32, &'static str> {
+    text.parse()
+        .map_err(|_| "use a whole number of Mbit/s without a unit, such as 200")
 }
 
 /// Runs `link`.
 pub(crate) async fn run(command: LinkCommand, context: &mut Context) -> Result<Outcome, CliError> {
-    let (region, action) = match command {
-        LinkCommand::Pause { region } => (region, "pause"),
-        LinkCommand::Resume { region } => (region, "resume"),
-    };
-    context.connection.client()?.link(region, action).await?;
+    let client = context.connection.client()?;
+    match command {
+        LinkCommand::Pause { region } => client.link(region, "pause").await?,
+        LinkCommand::Resume { region } => client.link(region, "resume").await?,
+        LinkCommand::Cap { region, mbit } => client.cap_link(region, Some(mbit)).await?,
+        LinkCommand::Uncap { region } => client.cap_link(region, None).await?,
+    }
     Ok(Outcome::Success)
 }

@@ -38,6 +38,7 @@ mod dns;
 mod durability;
 mod erase;
 mod export;
+mod exposure;
 mod handler;
 mod health;
 mod key;
@@ -188,7 +189,7 @@ pub(crate) enum ClientCommand {
     Repair(scrub::RepairArgs),
     /// Show the versions that lost a conflict, with their values
     Conflicts(conflicts::ConflictsArgs),
-    /// Pause or resume the link to another region
+    /// Pause, resume or cap the link to another region
     #[command(subcommand)]
     Link(link::LinkCommand),
     /// Show or change the regions of the cluster

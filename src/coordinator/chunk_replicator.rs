@@ -14,19 +14,23 @@ use crate::admission::pools::Permit;
 use crate::coordinator::local_chunks::LocalChunks;
 use crate::model::chunk::Chunk;
 use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::peers::{CallError, query};
-use crate::ports::link::Connection;
+use crate::ports::link::{Connection, Priority};
 use crate::region::{FailedAttempts, RaftHandles};
-use crate::storage::Database;
+use crate::storage::{Database, compression};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::node_table::NodeTable;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::requests::{ChunkRequest, PeerRequest, decode_response};
 
 const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
+/// Timeout for a stalled background download from another region, which yields to all other traffic.
+/// A lost connection fails the download sooner.
+const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for storing a chunk on another node. Up to [`limits::STORED_CHUNKS_MAX`] transfers share
 /// the link and finish together, so a short timeout would fail all of them on a busy node. It is
 /// below the 60 seconds after which S3 clients give up. A lost connection fails the transfer sooner.
@@ -39,6 +43,7 @@ const SOURCES_PER_REGION_MAX: usize = 3;
 const STRAGGLER_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A place from which chunks can be fetched.
+#[derive(Clone)]
 pub(crate) enum ChunkSource {
     /// A node in this region.
     Node(NodeId),
@@ -46,6 +51,42 @@ pub(crate) enum ChunkSource {
     Packs,
     /// A connection to a node in another region.
     Link(Arc<dyn Connection>),
+}
+
+impl ChunkSource {
+    /// Returns the node that serves the chunks, or `None` for the packs.
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        match self {
+            Self::Node(node) => Some(*node),
+            Self::Packs => None,
+            Self::Link(connection) => Some(connection.peer().node),
+        }
+    }
+
+    pub(crate) fn is_remote(&self) -> bool {
+        matches!(self, Self::Link(_))
+    }
+}
+
+/// A chunk's length and its possibly compressed bytes, or `None` if the source does not have it.
+type ReceivedChunk = Option<(usize, Bytes)>;
+
+/// Decompresses the chunks of a response. Returns `None` unless they match a prefix of `ids`.
+fn verify(ids: &[ChunkId], received: Vec<ReceivedChunk>) -> Option<Vec<Option<Chunk>>> {
+    if !(1..=ids.len()).contains(&received.len()) {
+        return None;
+    }
+    let verify_one = |(id, received): (&ChunkId, ReceivedChunk)| {
+        let Some((len, bytes)) = received else {
+            return Some(None);
+        };
+        if len > limits::CHUNK_BYTES_MAX {
+            return None;
+        }
+        let chunk = Chunk::new(id.scope(), compression::decompress(bytes, len)?);
+        (chunk.id() == *id).then_some(Some(chunk))
+    };
+    ids.iter().zip(received).map(verify_one).collect()
 }
 
 fn call_failed(error: CallError) -> RegionError {
@@ -199,30 +240,54 @@ impl ChunkReplicator {
         &self,
         source: &ChunkSource,
         ids: &[ChunkId],
+        priority: Priority,
     ) -> Result<Vec<Option<Chunk>>, RegionError> {
         if let (ChunkSource::Packs, Some(first)) = (source, ids.first()) {
             return Ok(vec![Box::pin(self.local_chunks.packs.read(*first)).await]);
         }
-        let request = PeerRequest::Chunks(ChunkRequest::Get(ids.to_vec())).encode();
+        let is_compressed = source.is_remote() && self.peers.levels.active() >= FeatureLevel::V3;
+        let (request, stall_timeout) = match priority {
+            _ if !is_compressed => (ChunkRequest::Get(ids.to_vec()), TIMEOUT),
+            Priority::Background => (ChunkRequest::Pull(ids.to_vec()), BACKGROUND_TIMEOUT),
+            _ => (ChunkRequest::Read(ids.to_vec()), TIMEOUT),
+        };
+        let request = PeerRequest::Chunks(request).encode();
         let connection = self.connection_to(source)?;
-        let chunks: Vec<Option<Bytes>> =
-            decode(query::download(connection.as_ref(), request, TIMEOUT).await)?;
+        let response = query::download(connection.as_ref(), request, stall_timeout).await;
+        let received: Vec<ReceivedChunk> = if is_compressed {
+            decode(response)?
+        } else {
+            let plain: Vec<Option<Bytes>> = decode(response)?;
+            plain
+                .into_iter()
+                .map(|chunk| chunk.map(|bytes| (bytes.len(), bytes)))
+                .collect()
+        };
         let ids = ids.to_vec();
         // Hashing takes about 0.3 ms per megabyte, so it runs as blocking work.
-        let check = move || {
-            let is_valid_count = (1..=ids.len()).contains(&chunks.len());
-            let verify = |(id, bytes): (ChunkId, Option<Bytes>)| {
-                let Some(bytes) = bytes else { return Some(None) };
-                let chunk = Chunk::new(id.scope(), bytes);
-                (chunk.bytes().len() <= limits::CHUNK_BYTES_MAX && chunk.id() == id).then_some(Some(chunk))
-            };
-            let verified: Option<Vec<_>> = ids.into_iter().zip(chunks).map(verify).collect();
-            verified.filter(|_| is_valid_count)
-        };
-        let checked = self.database.blocking.run(check).await;
+        let checked = self.database.blocking.run(move || verify(&ids, received)).await;
         let mismatch =
             || RegionError::unavailable("another node returned chunks that do not match the request");
-        checked.ok().flatten().ok_or_else(mismatch)
+        let chunks: Vec<Option<Chunk>> = checked.ok().flatten().ok_or_else(mismatch)?;
+        if source.is_remote() {
+            let mut exposure = self.local_chunks.chunks.exposure();
+            for chunk in chunks.iter().flatten() {
+                exposure.on_received(chunk.id(), chunk.bytes().len());
+            }
+        }
+        Ok(chunks)
+    }
+
+    /// Makes a node in another region fetch the chunks of a write now, and waits until it has them.
+    pub(crate) async fn replicate_to(
+        connection: &dyn Connection,
+        ids: &[ChunkId],
+    ) -> Result<(), RegionError> {
+        for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
+            let request = PeerRequest::Replicate(page.to_vec()).encode();
+            decode::<()>(query::send_request(connection, request, STORE_TIMEOUT).await)?;
+        }
+        Ok(())
     }
 
     /// Returns, for each chunk, whether `source` has it. The source may be this node.
@@ -357,7 +422,38 @@ mod tests {
 
     use super::*;
     use crate::peers::kit_test::MemoryConnection;
+    use crate::peers::streams::priority;
     use crate::topology::peer_node::PeerNode;
+    use crate::wire::messages::Message;
+
+    #[test]
+    fn reads_overtake_background_pulls_and_yield_to_queries() {
+        let ids = vec![ChunkId::in_default_scope(b"x"); limits::CHUNK_PAGE_MAX];
+        for (request, expected) in [
+            (ChunkRequest::Pull(ids.clone()), Priority::Background),
+            (ChunkRequest::Read(ids.clone()), Priority::Foreground),
+            (ChunkRequest::Has(ids), Priority::Normal),
+        ] {
+            let first = Message::StreamRequest(PeerRequest::Chunks(request).encode());
+            assert_eq!(priority(&first), expected);
+        }
+    }
+
+    #[test]
+    fn response_must_match_the_requested_chunks() {
+        let text = Bytes::from("compressible ".repeat(10_000));
+        let ids = [ChunkId::in_default_scope(&text)];
+        let packed = compression::compress(&text, 1);
+        for (len, bytes, is_valid) in [
+            (text.len(), &text, true),
+            (text.len(), &packed, true),
+            (packed.len(), &packed, false),
+            (usize::MAX, &packed, false),
+        ] {
+            assert_eq!(verify(&ids, vec![Some((len, bytes.clone()))]).is_some(), is_valid);
+        }
+        assert!(verify(&ids, Vec::new()).is_none());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn store_waits_for_a_busy_node_but_fails_before_s3_clients_time_out() {

@@ -25,6 +25,7 @@ use crate::model::vector::Dot;
 use crate::peers::query;
 use crate::ports::chunks::ChunkPage;
 use crate::ports::link::Connection;
+use crate::ports::link::Priority;
 use crate::ports::store::Store;
 use crate::region::RaftHandles;
 use crate::storage::partition::{ReadError, commits_from};
@@ -287,7 +288,11 @@ impl DepartureSurvey {
         let mut intact = Vec::new();
         while intact.len() < ids.len() {
             let remaining = &ids[intact.len()..];
-            let Ok(chunks) = self.chunk_replicator.get_chunks(source, remaining).await else {
+            let Ok(chunks) = self
+                .chunk_replicator
+                .get_chunks(source, remaining, Priority::Background)
+                .await
+            else {
                 break;
             };
             intact.extend(chunks.iter().map(Option::is_some));
@@ -376,7 +381,10 @@ impl DepartureSurvey {
             .map(ChunkSource::Node)
             .chain([ChunkSource::Packs])
         {
-            let found = self.chunk_replicator.get_chunks(&source, &[id]).await;
+            let found = self
+                .chunk_replicator
+                .get_chunks(&source, &[id], Priority::Foreground)
+                .await;
             if let Some(chunk) = found.into_iter().flatten().flatten().next() {
                 return Ok(chunk.bytes().clone());
             }

@@ -102,7 +102,7 @@ impl Executor {
     }
 
     /// Returns the request's consistency level, falling back to the namespace's default.
-    pub(super) fn effective_level(&self, request: &Request) -> Option<Consistency> {
+    pub(crate) fn effective_level(&self, request: &Request) -> Option<Consistency> {
         if self.namespaces.is_lock_decision(request) {
             return Some(Consistency::Strong);
         }

@@ -72,7 +72,9 @@ impl GlobalQuorum {
         let is_local_commit = written
             .version()
             .is_some_and(|version| version.region == self.identity.region);
-        self.shippers.ship_now();
+        for partition in scope.partitions(self.identity.partitions) {
+            self.shippers.expedite(partition);
+        }
         if mutation::is_on(Mutation::RespondBeforeMajority) {
             return;
         }

@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use crate::admission::Admission;
+use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::coordinator::execution::system_query;
 use crate::coordinator::executor::Executor;
+use crate::coordinator::exposure;
 use crate::health::status::{RequestTotalsFn, StatusReporter, StatusView};
 use crate::model::digest::combined_root;
 use crate::model::errors::RegionError;
-use crate::model::ids::Namespace;
+use crate::model::exposure::ExposureReport;
+use crate::model::ids::{Namespace, RegionId};
 use crate::model::request::Query;
 use crate::model::results::{ConflictPage, ConflictView, DigestView, QueryResult};
 use crate::partition::conflict_log;
@@ -24,12 +27,26 @@ pub(crate) struct Inspector {
     pub(crate) credentials: CredentialsFn,
     pub(crate) request_totals: RequestTotalsFn,
     pub(crate) executor: Arc<Executor>,
+    pub(crate) chunk_replicator: Arc<ChunkReplicator>,
 }
 
 impl Inspector {
     /// Returns the status of this node and its links.
     pub(crate) fn status(&self) -> StatusView {
         self.status.status((self.credentials)(), (self.request_totals)())
+    }
+
+    /// Returns the exposure of this region, including its placements.
+    pub(crate) async fn exposure(&self) -> ExposureReport {
+        Box::pin(exposure::survey(&self.chunk_replicator, self.status.exposure())).await
+    }
+
+    /// Returns this node's share of the exposure to its own region, and the total to other regions.
+    pub(super) async fn exposure_for(&self, requester: RegionId) -> Result<ExposureReport, RegionError> {
+        if requester == self.identity.region {
+            return Ok(self.status.exposure());
+        }
+        Ok(self.exposure().await)
     }
 
     /// Returns a page of the region's conflict log, optionally filtered by namespace.

@@ -22,8 +22,8 @@ use crate::packs::PackReader;
 use crate::ports::chunks::ChunkError;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::store::StoreError;
-use crate::storage::NodeChunks;
 use crate::storage::chunk_sweeps::InDoubt;
+use crate::storage::{Database, NodeChunks, compression};
 use crate::telemetry::violations::{Violation, Violations};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
@@ -37,10 +37,29 @@ const REMOTE_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a waiting request checks whether the disk is stalled.
 const STALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The zstd level for chunks that are sent to other regions. One core compresses several Gbit/s.
+const LINK_COMPRESSION_LEVEL: i32 = 1;
+
+/// Prevents background pulls of chunks while they are fetched for a client.
+pub(crate) struct ChunkClaim<'a> {
+    chunks: &'a NodeChunks,
+    ids: Vec<ChunkId>,
+}
+
+impl Drop for ChunkClaim<'_> {
+    fn drop(&mut self) {
+        let mut backlog = self.chunks.backlog();
+        for id in &self.ids {
+            backlog.claimed.remove(id);
+        }
+    }
+}
+
 /// Stores, reads and serves this node's chunks.
 pub(crate) struct LocalChunks {
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) database: Database,
     pub(crate) chunks: Arc<NodeChunks>,
     pub(crate) packs: Arc<PackReader>,
     pub(crate) peers: Arc<PeerRegions>,
@@ -203,6 +222,23 @@ impl LocalChunks {
         task.await.unwrap_or(Err(ChunkError::Store(StoreError::Closed)))
     }
 
+    /// Stores a chunk from another node, and removes it from the backlog.
+    pub(crate) async fn store_fetched_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<(), ChunkError> {
+        let len = chunk.bytes().len();
+        let id = self.store_local_chunk(chunk).await?;
+        self.chunks.backlog().record_pull(&id, len);
+        Ok(())
+    }
+
+    /// Claims chunks that the caller is about to fetch.
+    pub(crate) fn claim(&self, ids: &[ChunkId]) -> ChunkClaim<'_> {
+        self.chunks.backlog().claimed.extend(ids);
+        ChunkClaim {
+            chunks: &self.chunks,
+            ids: ids.to_vec(),
+        }
+    }
+
     /// Reads a local chunk. Returns `None` if it is missing or unreadable. A corrupt chunk is
     /// scheduled to be fetched again.
     pub(crate) async fn read_local_chunk(&self, id: ChunkId) -> Option<Bytes> {
@@ -228,7 +264,11 @@ impl LocalChunks {
         let includes_packs = from.region != self.identity.region;
         match request {
             ChunkRequest::Get(ids) => {
-                let response = self.serve_chunks(&ids, includes_packs).await;
+                let response = self.serve_chunks(&ids, includes_packs, encode_plain).await;
+                response.unwrap_or_else(|error| encode_response(&Err::<(), _>(error)))
+            }
+            ChunkRequest::Pull(ids) | ChunkRequest::Read(ids) => {
+                let response = self.serve_chunks(&ids, includes_packs, encode_compressed).await;
                 response.unwrap_or_else(|error| encode_response(&Err::<(), _>(error)))
             }
             ChunkRequest::Has(ids) if includes_packs => {
@@ -259,7 +299,12 @@ impl LocalChunks {
 
     /// Reads the requested chunks in order until their total size reaches the maximum chunk size,
     /// and returns the encoded response.
-    async fn serve_chunks(&self, ids: &[ChunkId], includes_packs: bool) -> Result<Bytes, RegionError> {
+    async fn serve_chunks(
+        &self,
+        ids: &[ChunkId],
+        includes_packs: bool,
+        encode: fn(Vec<Option<Bytes>>) -> Bytes,
+    ) -> Result<Bytes, RegionError> {
         // Serve chunks even if this node was removed from its region. They are still valid, and
         // other nodes may be missing them.
         let admission = self.admissions.admit(0, None)?;
@@ -278,8 +323,19 @@ impl LocalChunks {
                 break;
             }
         }
-        admission.count_response(encode_response(&Ok::<_, RegionError>(chunks)))
+        let encoded = self.database.blocking.run(move || encode(chunks)).await;
+        admission.count_response(encoded.map_err(|error| RegionError::unavailable(error.to_string()))?)
     }
+}
+
+fn encode_plain(chunks: Vec<Option<Bytes>>) -> Bytes {
+    encode_response(&Ok::<_, RegionError>(chunks))
+}
+
+fn encode_compressed(chunks: Vec<Option<Bytes>>) -> Bytes {
+    let compress = |bytes: Bytes| (bytes.len(), compression::compress(&bytes, LINK_COMPRESSION_LEVEL));
+    let chunks: Vec<_> = chunks.into_iter().map(|chunk| chunk.map(compress)).collect();
+    encode_response(&Ok::<_, RegionError>(chunks))
 }
 
 /// Maps a failed chunk read or write to an unavailability error.

@@ -11,6 +11,8 @@ use crate::catalog::access::AccessCatalog;
 use crate::catalog::authorizer::{Authorizer, PolicyBudget};
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::agreement::Agreement;
+use crate::coordinator::bandwidth::Bandwidth;
+use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::durability::Inventory;
@@ -18,12 +20,14 @@ use crate::coordinator::executor::Executor;
 use crate::coordinator::inspector::Inspector;
 use crate::coordinator::local_chunks::LocalChunks;
 use crate::coordinator::placements::EngineResponse;
+use crate::coordinator::quorum_chunks::QuorumChunks;
 use crate::coordinator::region_log::RegionLog;
 use crate::coordinator::regions::is_client_request;
 use crate::coordinator::response::Response;
 use crate::coordinator::rollback_survey::RollbackSurvey;
 use crate::model::errors::RegionError;
 use crate::model::limits;
+use crate::model::object::ChunkId;
 use crate::model::placement::PlacementName;
 use crate::model::raft::RaftIndex;
 use crate::model::request::{Action, Origin, Request};
@@ -44,6 +48,8 @@ pub(crate) struct PeerHandler {
     pub(crate) violations: Arc<Violations>,
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) agreement: Arc<Agreement>,
+    pub(crate) bandwidth: Arc<Bandwidth>,
+    pub(crate) chunk_replicator: Arc<ChunkReplicator>,
     pub(crate) confirmations: Arc<Confirmations>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
     pub(crate) executor: Arc<Executor>,
@@ -61,7 +67,7 @@ impl PeerHandler {
         let request = PeerRequest::decode(request)?;
         let is_background = matches!(
             request,
-            PeerRequest::Chunks(_) | PeerRequest::Status | PeerRequest::Digest
+            PeerRequest::Chunks(_) | PeerRequest::Status | PeerRequest::Digest | PeerRequest::Exposure
         );
         if from.region != self.identity.region && !is_background {
             self.executor.forwarder.counters.cross_region_requests.increment();
@@ -127,6 +133,12 @@ impl PeerHandler {
         }
         let frontiers = &self.executor.forwarder.barriers.frontiers;
         Ok(encode_response(&frontiers.serve(request).await))
+    }
+
+    async fn replicate(&self, writer: &PeerNode, ids: &[ChunkId]) -> Bytes {
+        let replicator = self.chunk_replicator.as_ref();
+        let chunks = QuorumChunks { replicator, writer };
+        encode_response(&Box::pin(chunks.replicate(ids)).await)
     }
 
     /// Executes a forwarded request and returns the encoded response.
@@ -208,6 +220,7 @@ impl PeerRequestHandler for PeerHandler {
             }
             // Status and digest requests bypass admission control.
             PeerRequest::Status => encode_response(&self.inspector.status()),
+            PeerRequest::Exposure => encode_response(&self.inspector.exposure_for(from.region).await),
             PeerRequest::Digest => encode_response(&self.inspector.digest().await),
             PeerRequest::ConfirmSettings { change, timeout } => {
                 let confirming = self.confirmations.on_confirm_settings(&from, &change, timeout);
@@ -227,6 +240,7 @@ impl PeerRequestHandler for PeerHandler {
             }
             PeerRequest::Barrier(request) => Box::pin(self.serve_barrier(from, *request)).await?,
             PeerRequest::LogEnds => encode_response(&Box::pin(self.region_log.log_ends()).await),
+            PeerRequest::LinkUsage => encode_response(&self.bandwidth.report()),
             PeerRequest::Rollback => encode_response(&self.rollback_survey.report()),
             PeerRequest::Relay(request) => {
                 let executed = self.relay_handler.execute(from, &request).await;
@@ -244,6 +258,7 @@ impl PeerRequestHandler for PeerHandler {
                 ));
             }
             PeerRequest::Durability(request) => Box::pin(self.inventory.handle(request)).await,
+            PeerRequest::Replicate(ids) => self.replicate(&from, &ids).await,
             PeerRequest::Chunks(request) => self.local_chunks.handle_chunk_request(&from, request).await,
         })
     }

@@ -2,20 +2,24 @@
 
 use std::sync::Arc;
 
+use crate::catalog::link_caps::LinkCaps;
+use crate::coordinator::iam::IamRecords;
 use crate::health::scrub::ScrubState;
 use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::RegionId;
 use crate::model::repair::ScrubProgress;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::pauses::PauseTable;
 use crate::topology::peer_regions::PeerRegions;
 
-/// Pauses and resumes links, and starts scrubs.
+/// Pauses, resumes and caps links, and starts scrubs.
 pub(crate) struct ReplicationAdmin {
     pub(crate) identity: NodeIdentity,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) pauses: Arc<PauseTable>,
     pub(crate) scrub: Arc<ScrubState>,
+    pub(crate) iam: Arc<IamRecords>,
 }
 
 impl ReplicationAdmin {
@@ -33,6 +37,24 @@ impl ReplicationAdmin {
             .map_err(|_| unavailable("the node is shutting down".to_owned()))?
             .map_err(|error| unavailable(error.to_string()))?;
         Ok(())
+    }
+
+    /// Sets or removes the bandwidth cap of the link to a region, in Mbit/s per direction.
+    pub(crate) async fn set_cap(&self, peer: RegionId, mbit: Option<u32>) -> Result<(), RegionError> {
+        self.check_peer(&peer)?;
+        let local = self.identity.region;
+        if mbit.is_some() && self.peers.levels.active() < FeatureLevel::V3 {
+            return Err(RegionError::Conflict(
+                "bandwidth caps require feature level 3: upgrade all nodes and run `atoll upgrade finalize`"
+                    .to_owned(),
+            ));
+        }
+        if mbit.is_some() && !self.peers.routing.layout.are_neighbors(local, peer) {
+            return Err(RegionError::Conflict(format!(
+                "{local} reaches {peer} only through a hub: cap the link to the hub that `atoll status` shows"
+            )));
+        }
+        self.iam.write_all(vec![LinkCaps::write(local, peer, mbit)]).await
     }
 
     /// Returns this node's scrub progress.

@@ -46,6 +46,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<health::status::StatusView>();
     sampler.add::<model::footprint::Footprint>();
     sampler.add::<model::access::AccessKey>();
+    sampler.add::<model::bandwidth::LinkUsage>();
     sampler.add::<model::access::SealedSecret>();
     sampler.add::<model::backup_state::BackupState>();
     sampler.add::<model::binding::BindingState>();
@@ -56,6 +57,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<model::entry::Entry>();
     sampler.add::<model::erasure::ErasureId>();
     sampler.add::<model::erasure::Part>();
+    sampler.add::<model::exposure::ExposureReport>();
     sampler.add::<model::feed::Resolution>();
     sampler.add::<model::idempotency::IdempotencyRecord>();
     sampler.add::<model::lineage::Lineage>();

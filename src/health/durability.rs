@@ -182,7 +182,10 @@ impl DurabilityReport {
         for condition in conditions {
             if condition.is_missing_key() {
                 self.raise(condition.subject, placement, DurabilityState::Unavailable);
-            } else if !matches!(condition.subject, Subject::Disks | Subject::Access) {
+            } else if !matches!(
+                condition.subject,
+                Subject::Disks | Subject::Access | Subject::Network
+            ) {
                 self.raise(condition.subject, placement, condition.severity.into());
             }
             let Condition { summary, remedy, .. } = condition.in_placement(placement);

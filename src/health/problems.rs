@@ -122,7 +122,8 @@ pub(crate) fn problems(status: &StatusView) -> Vec<HealthProblem> {
         let remedy = match peer.link {
             LinkState::Paused => "Resume the link in the region that paused it (`atoll link resume`).",
             LinkState::Down => {
-                "Check that the region is running and that its QUIC (UDP) ports are reachable."
+                "Check that the region is running, that its QUIC (UDP) ports are reachable, and \
+                 that the path MTU is at least 1280 bytes."
             }
             // The last two states are already among the reasons.
             LinkState::Up | LinkState::Quarantined | LinkState::Resync => continue,

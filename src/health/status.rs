@@ -9,6 +9,7 @@ use utoipa::ToSchema;
 use crate::admission::Admissions;
 use crate::health::checker::HealthChecker;
 use crate::health::overview::{Leaderless, RegionNodeStatus};
+use crate::model::exposure::ExposureReport;
 use crate::model::health::RegionState;
 use crate::model::ids::{ClusterName, NodeId, RegionId};
 use crate::model::limits;
@@ -159,6 +160,19 @@ impl StatusReporter {
         }
     }
 
+    /// Returns the exposure of the partitions that this node leads, including those of placements.
+    pub(crate) fn exposure(&self) -> ExposureReport {
+        let changes = self.checker.partitions.applied_changes();
+        let state = self.chunks.exposure();
+        let mut report = state.report.clone();
+        report.is_outdated = state.measured_changes != Some(changes);
+        drop(state);
+        for (_, engine) in self.checker.placements.running() {
+            report.merge_backlogs(&engine.exposure());
+        }
+        report
+    }
+
     fn placements(&self) -> Vec<PlacementStatus> {
         let mut states = BTreeMap::new();
         for (name, engine) in self.checker.placements.running() {
@@ -200,6 +214,8 @@ impl StatusReporter {
         let local_region = checker.identity.region;
         let view = |(index, peer): (usize, &Arc<PeerRegion>)| {
             let mut view = peer.view(local_region, &checker.partitions, now, timeout_ms);
+            let data_lag_ms = self.chunks.exposure().report.lag_behind(view.region);
+            view.lag_ms = view.lag_ms.max(data_lag_ms);
             // A connection can stay open for a while after its peer has failed.
             if view.link == LinkState::Up
                 && index < epoch.voters().len()

@@ -18,6 +18,13 @@ const BACKOFF_MS_MAX: u64 = 60_000;
 /// Period during which only the partition leader pulls a chunk from other regions, while followers
 /// pull it from the leader. Each chunk then crosses regions only once.
 const LEADER_GRACE_PERIOD_MS: u64 = 10_000;
+/// Extension of the grace period each time the leader or hub supplies another chunk. Exceeds the
+/// longest interval between two checks for a chunk.
+const PROGRESS_GRACE_PERIOD_MS: u64 = 90_000;
+/// Limit on the extended grace period, in case the leader or hub cannot fetch this particular chunk.
+const GRACE_PERIOD_MS_MAX: u64 = 6 * 3_600_000;
+/// Due time of a chunk whose pull has started.
+const PULLING: Tick = Tick::from_micros(u64::MAX);
 /// Delay before chunk references are rescanned after the list of missing chunks overflowed. The
 /// rescan finds the evicted chunks again, because a region that has since recovered may now supply
 /// them.
@@ -46,9 +53,24 @@ struct Scan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DueChunk {
     pub id: ChunkId,
-    /// Whether any node may now pull the chunk from another region. During an initial grace period,
-    /// only the partition leader may do so.
-    pub is_overdue: bool,
+    since: Tick,
+}
+
+impl DueChunk {
+    /// Returns whether this node should stop waiting for its leader or hub, and use any source.
+    /// `delivered_at` is the time at which the leader or hub last supplied a chunk. Bypassing a node
+    /// that is working through a backlog would send the backlog over the same link again.
+    #[must_use]
+    pub fn is_overdue(&self, delivered_at: Option<Tick>, now: Tick) -> bool {
+        let is_progressing = delivered_at
+            .is_some_and(|at| at >= self.since && now.millis_since(at) < PROGRESS_GRACE_PERIOD_MS);
+        let limit_ms = if is_progressing {
+            GRACE_PERIOD_MS_MAX
+        } else {
+            LEADER_GRACE_PERIOD_MS
+        };
+        now.millis_since(self.since) >= limit_ms
+    }
 }
 
 /// The missing chunks of a node, and its pull statistics.
@@ -63,6 +85,8 @@ pub struct MissingChunks {
     /// Number of chunks that were dropped from tracking after a failed pull, since the scan
     /// started.
     evicted: u64,
+    /// Chunks that are being fetched for a client, and need no background pull.
+    pub claimed: BTreeSet<ChunkId>,
     /// Number of chunks pulled from other nodes.
     pub pulled: u64,
     pub pulled_bytes: u64,
@@ -120,7 +144,7 @@ impl MissingChunks {
         let due = self.order.iter().take_while(|(due, _)| *due <= now);
         let chunk = |(_, id): &(Tick, ChunkId)| DueChunk {
             id: *id,
-            is_overdue: now.millis_since(self.chunks[id].since) >= LEADER_GRACE_PERIOD_MS,
+            since: self.chunks[id].since,
         };
         due.take(limits::PULLED_CHUNKS_MAX).map(chunk).collect()
     }
@@ -129,7 +153,11 @@ impl MissingChunks {
     #[must_use]
     pub fn next_due(&self) -> Option<Tick> {
         let scan = self.scan.filter(|_| self.has_room());
-        let chunk = self.order.first().map(|(due, _)| *due);
+        let chunk = self
+            .order
+            .first()
+            .map(|(due, _)| *due)
+            .filter(|due| *due != PULLING);
         scan.map(|scan| scan.due).into_iter().chain(chunk).min()
     }
 
@@ -215,6 +243,34 @@ impl MissingChunks {
         }
     }
 
+    /// Sets the time of a chunk's next pull.
+    pub fn reschedule(&mut self, id: &ChunkId, due: Tick) {
+        if let Some(missing) = self.chunks.get_mut(id) {
+            self.order.remove(&(missing.due, *id));
+            missing.due = due;
+            self.order.insert((due, *id));
+        }
+    }
+
+    /// Records that a pull has started. The chunk is not due again until it is rescheduled.
+    pub fn start_pull(&mut self, id: &ChunkId) {
+        self.reschedule(id, PULLING);
+    }
+
+    /// Makes all started pulls due again.
+    pub fn abandon_pulls(&mut self, now: Tick) {
+        while let Some((_, id)) = self.order.last().copied().filter(|(due, _)| *due == PULLING) {
+            self.reschedule(&id, now);
+        }
+    }
+
+    /// Reschedules a chunk that another node or request is fetching. The delay grows with the backlog,
+    /// so that at most 1,000 chunks are checked per second.
+    pub fn postpone(&mut self, id: &ChunkId, now: Tick) {
+        let delay_ms = BACKOFF_MS.max(self.chunks.len() as u64);
+        self.reschedule(id, now.plus_millis(delay_ms));
+    }
+
     /// Records a successful pull.
     pub fn record_pull(&mut self, id: &ChunkId, bytes: usize) {
         self.remove(id);
@@ -281,8 +337,33 @@ mod tests {
     fn chunk_is_overdue_after_leader_grace_period() {
         let mut missing = MissingChunks::default();
         missing.insert([chunk(1)], at(0));
-        let is_overdue = |ms| missing.due(at(ms))[0].is_overdue;
+        let is_overdue = |ms| missing.due(at(ms))[0].is_overdue(None, at(ms));
         assert!(!is_overdue(LEADER_GRACE_PERIOD_MS - 1) && is_overdue(LEADER_GRACE_PERIOD_MS));
+    }
+
+    #[test]
+    fn backlog_is_not_overdue_while_the_leader_supplies_other_chunks() {
+        let mut missing = MissingChunks::default();
+        missing.insert([chunk(1)], at(1000));
+        let waiting = missing.due(at(1000))[0];
+        for (delivered_ms, now_ms, is_overdue) in [
+            (999, 11_000, true),
+            (590_000, 600_000, false),
+            (500_000, 600_000, true),
+            (GRACE_PERIOD_MS_MAX, GRACE_PERIOD_MS_MAX + 1000, true),
+        ] {
+            assert_eq!(waiting.is_overdue(Some(at(delivered_ms)), at(now_ms)), is_overdue);
+        }
+    }
+
+    #[test]
+    fn started_pull_is_not_due_until_it_is_abandoned() {
+        let mut missing = MissingChunks::default();
+        missing.insert([chunk(1)], at(0));
+        missing.start_pull(&chunk(1));
+        assert_eq!((missing.next_due(), missing.tracked_count()), (None, 1));
+        missing.abandon_pulls(at(5));
+        assert_eq!(due(&missing, 5), [chunk(1)]);
     }
 
     #[test]

@@ -142,6 +142,7 @@ impl Assembly {
         let handles = Arc::new(load_handles(cluster, identity, &ports, &joined)?);
         let partitions = wiring::partition::start(&handles, &subtrees.partitions).await?;
         wiring::maintenance::start_retention(&handles, &cluster.storage, &partitions, &subtrees.maintenance);
+        wiring::net::report_host_limit(&handles, ports.network.as_ref());
         let shippers = Arc::default();
 
         let groups = wiring::region::build(
@@ -196,6 +197,9 @@ impl Assembly {
         coordinator.relay_handler.set(surface.relay_handler());
 
         wiring::operations::start(&handles, &coordinator.node_admin, &subtrees.coordinator);
+        if handles.parent.is_none() {
+            Arc::clone(&coordinator.bandwidth).start(Arc::clone(&ports.network), &subtrees.coordinator);
+        }
         if let Some(groups) = &groups {
             groups.start(&joined.service).await;
         }

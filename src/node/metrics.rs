@@ -22,6 +22,7 @@ use crate::health::scrub::ScrubState;
 use crate::health::status::RequestTotals;
 use crate::maintenance::SearchIndexer;
 use crate::maintenance::watch::LagObserver;
+use crate::model::bandwidth::BYTES_PER_MBIT;
 use crate::model::health::RegionState;
 use crate::model::ids::RegionId;
 use crate::model::merge::MergeFailure;
@@ -134,6 +135,7 @@ impl NodeMetrics {
         } else {
             render_node(&mut page, handles, credentials, https);
             render_encryption(&mut page, encryption);
+            render_caps(&mut page, handles);
         }
         self.requests.render(&mut page);
         self.render_commits(&mut page);
@@ -327,6 +329,21 @@ fn render_links(page: &mut Page, peers: &[PeerView]) {
     );
 }
 
+fn render_caps(page: &mut Page, handles: &Handles) {
+    let caps = handles.peers.iter().map(|peer| {
+        let mbit = handles
+            .namespaces
+            .link_caps
+            .mbit(handles.identity.region, peer.region());
+        (
+            peer_label(peer.region()),
+            u64::from(mbit.unwrap_or(0)) * BYTES_PER_MBIT,
+        )
+    });
+    page.help("Bandwidth cap that all nodes of the region share for traffic to the peer; 0 if there is none")
+        .gauges("link_cap_bytes_per_second", caps);
+}
+
 fn render_batches(page: &mut Page, peers: &PeerRegions, violations: &Violations) {
     let peers = peers.iter().map(|peer| (peer_label(peer.region()), peer));
     let traffic = peers.clone().map(|(labels, peer)| (labels, peer.traffic()));
@@ -335,6 +352,11 @@ fn render_batches(page: &mut Page, peers: &PeerRegions, violations: &Violations)
         .map(|(labels, traffic)| (labels, traffic.sent_bytes));
     page.help("Bytes sent to the peer, including transport overhead")
         .counters("link_sent_bytes", sent);
+    let lost = traffic
+        .clone()
+        .map(|(labels, traffic)| (labels, traffic.lost_bytes));
+    page.help("Bytes sent to the peer in packets that were lost")
+        .counters("link_lost_bytes", lost);
     let received = traffic.map(|(labels, traffic)| (labels, traffic.received_bytes));
     page.help("Bytes received from the peer, including transport overhead")
         .counters("link_received_bytes", received);

@@ -9,6 +9,8 @@ mod barriers_test;
 mod bootstrap;
 #[cfg(test)]
 mod buckets_test;
+#[cfg(test)]
+mod callbacks_test;
 mod cold;
 mod configuration;
 mod consumer_metrics;
@@ -27,6 +29,8 @@ mod encryption;
 mod erasure_metrics;
 #[cfg(test)]
 mod escrow_test;
+#[cfg(test)]
+mod exposure_test;
 #[cfg(test)]
 mod failover_test;
 mod fence;

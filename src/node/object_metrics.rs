@@ -1,5 +1,6 @@
 //! Metrics for object data.
 
+use crate::model::exposure::{ExposureReport, TransferBacklog};
 use crate::model::lifecycle::ExpiredKind;
 use crate::model::quarantine::{QuarantineReport, UnknownKind};
 use crate::model::storage_report::{DiskReport, Reclaimable, StorageTally, TierUsage};
@@ -9,6 +10,7 @@ use crate::storage::NodeChunks;
 use crate::telemetry::counts::NodeCounters;
 
 pub(super) fn render_objects(page: &mut Page, chunks: &NodeChunks, counters: &NodeCounters, now: Tick) {
+    render_exposure(page, &chunks.exposure().report);
     let stored = chunks.stored().usage();
     page.help("Object chunks stored on this node")
         .gauge("chunks_stored", stored.chunks);
@@ -52,6 +54,33 @@ pub(super) fn render_objects(page: &mut Page, chunks: &NodeChunks, counters: &No
     let dropped = dropped.map(|(reason, count)| (label("reason", reason), count.get()));
     page.help("S3 access log records that were dropped")
         .counters("access_log_dropped_records", dropped);
+}
+
+/// Renders the exposure of the partitions that this node leads.
+fn render_exposure(page: &mut Page, report: &ExposureReport) {
+    let by_direction = |value: fn(TransferBacklog) -> f64| {
+        [("outgoing", report.outgoing), ("incoming", report.incoming)]
+            .map(|(name, backlog)| (label("direction", name), value(backlog)))
+    };
+    page.help(
+        "Data that exists only in this region (outgoing), and object data that has yet to arrive (incoming)",
+    )
+    .gauges("exposure_bytes", by_direction(|backlog| backlog.bytes as f64));
+    page.help("Time for which the oldest unreplicated data has been waiting")
+        .gauges(
+            "exposure_oldest_seconds",
+            by_direction(|backlog| backlog.oldest_ms as f64 / 1000.0),
+        );
+    page.help("Rate at which unreplicated data was transferred in the last 15 seconds")
+        .gauges(
+            "exposure_transfer_bytes_per_second",
+            by_direction(|backlog| backlog.bytes_per_second as f64),
+        );
+    page.help("Time to transfer the unreplicated data at the current rate; NaN if the transfer is stalled")
+        .gauges(
+            "exposure_catch_up_seconds",
+            by_direction(|backlog| backlog.catch_up_ms().map_or(f64::NAN, |ms| ms as f64 / 1000.0)),
+        );
 }
 
 /// Renders this node's share of the region's totals. The sum over all nodes is the region's total.

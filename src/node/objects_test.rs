@@ -238,6 +238,49 @@ async fn chunks_replicate_in_background_and_are_fetched_on_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn chunks_cross_the_link_once_and_compressed() {
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let us = cluster.node("us-1");
+    let text = "0123456789 ".repeat(400_000);
+    let bytes = Bytes::from([&content("a", 2 * CHUNK_BYTES_MAX)[..], text.as_bytes()].concat());
+    us.s3("PUT /photos/a", &[], &bytes).await.expect(200);
+    let version = us.find_object("a").await.unwrap();
+    for node in cluster.nodes_of("eu") {
+        until(async || node.has_chunks(&version).await).await;
+    }
+    let links = us.handles().peers.links();
+    let sent: u64 = links.map(|link| link.traffic().sent_bytes).sum();
+    // Without compression, or with a copy per node, 6 MiB would cross the link.
+    assert!(sent < 5 * CHUNK_BYTES_MAX as u64, "{sent}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quorum_chunks_are_stored_only_once_a_row_references_them() {
+    let cluster = TestCluster::single_node()
+        .region("eu", 1)
+        .start_with_bucket()
+        .await;
+    let (eu, us) = (cluster.node("eu-1"), cluster.node("us-1"));
+    let peers = &eu.handles().peers;
+    until(async || peers.links().all(|link| peers.is_responsive(link))).await;
+    let stored = us.store_object("a", &content("a", 100_000)).await;
+    let version = version_of(&stored);
+    let request = PeerRequest::Replicate(version.chunks());
+    let writing = async {
+        sleep(Duration::from_millis(200)).await;
+        assert!(!eu.has_chunks(&version).await);
+        us.put_object("a", &stored, Consistency::LocalQuorum, Precondition::None)
+            .await
+    };
+    let (replicated, written): (Result<(), RegionError>, _) =
+        tokio::join!(eu.request_from(us, &request), writing);
+    replicated.unwrap();
+    assert!(written.unwrap() && eu.has_chunks(&version).await);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pull_worker_fails_while_fetched_chunks_cannot_be_stored() {
     let cluster = TestCluster::single_node()
         .region("eu", 1)

@@ -2,98 +2,57 @@
 //! and by scanning the reference index.
 //!
 //! In a multi-node region, the partition leader fetches from other regions and followers fetch from
-//! the leader, so each chunk crosses the WAN once.
-//! [`MissingChunks`](crate::model::missing_chunks::MissingChunks) schedules the fetches.
+//! the leader, so each chunk crosses the WAN once. [`PullWorker`](super::PullWorker) schedules the
+//! steps in this module.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream};
-use tokio::time::Instant;
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::time::{Instant, sleep};
 
 use crate::admission::Admissions;
-use crate::coordinator::chunk_replicator::ChunkReplicator;
+use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
 use crate::coordinator::local_chunks::LocalChunks;
-use crate::model::ids::PartitionId;
-use crate::model::limits;
+use crate::model::chunk::Chunk;
+use crate::model::ids::NodeId;
 use crate::model::object::ChunkId;
-use crate::objects::failure::chunk_failure;
+use crate::objects::pull_queue::{Pull, PullPlan};
 use crate::ports::chunks::ChunkError;
 use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::ports::link::Priority;
 use crate::ports::store::Store;
 use crate::storage::NodeChunks;
 use crate::storage::new_references::NewReferences;
-use crate::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker};
+use crate::supervision::Throttle;
 use crate::topology::group_table::GroupTable;
 
-/// Delay before retrying after a store error.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Throttles background fetches while client requests are in flight. The pause is limited, because
-/// a fetch over a slow link is already mostly idle time.
+/// Throttles scans and fetches within the region while client requests are in flight.
 const THROTTLE: Throttle = Throttle::new(3).at_most(Duration::from_millis(50));
-/// Maximum time that the background fetch task waits for new chunk references while no chunks are
-/// missing.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Interval at which a download checks whether a client's request has fetched its chunks.
+const OBSOLETE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A chunk that was fetched but could not be stored. The chunk stays in the backlog, so the failure
-/// requires no rescan.
-struct FailedPut {
-    id: ChunkId,
-    error: ChunkError,
+/// The result of one request to a source.
+#[derive(Default)]
+pub(super) struct Download {
+    /// The source's [`ChunkSource::node`].
+    pub(super) node: Option<NodeId>,
+    pub(super) duration: Duration,
+    /// Average size of the received chunks, if there were any.
+    pub(super) average_bytes: Option<usize>,
+    /// The chunks that did not fit in the response.
+    pub(super) remaining: Vec<Pull>,
+    /// The chunks that the source did not supply.
+    pub(super) failed: Vec<Pull>,
+    /// A chunk that was received but could not be stored. It stays in the backlog.
+    pub(super) unstored: Option<(ChunkId, ChunkError)>,
 }
 
-/// The supervised instance of a [`ChunkPuller`].
-struct PullWorker {
-    puller: Arc<ChunkPuller>,
-    /// References that were received since the previous run.
-    new_references: Option<NewReferences>,
-    /// Scan cursor at the last error, until the restarted scan has passed that cursor.
-    failed_at: Option<ChunkId>,
-    /// The last chunk that could not be stored, until that chunk leaves the backlog.
-    unstored: Option<ChunkId>,
-}
-
-impl Worker for PullWorker {
-    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        let (puller, new_references) = (&self.puller, self.new_references.take());
-        let is_writable = puller
-            .store
-            .check_writable(limits::CHUNK_BYTES_MAX as u64)
-            .is_ok();
-        let pulled = puller.pull_missing(new_references, is_writable).await;
-        let mut backlog = puller.chunks.backlog();
-        let cursor = backlog.scan_cursor(puller.clock.tick()).flatten();
-        match pulled {
-            Ok(None) => {}
-            Ok(Some(FailedPut { id, error })) => {
-                self.unstored = Some(id);
-                return Err(chunk_failure(error));
-            }
-            Err(error) => {
-                self.failed_at = cursor;
-                backlog.start_scan();
-                return Err(chunk_failure(error));
-            }
-        }
-        self.unstored.take_if(|id| !backlog.contains(id));
-        self.failed_at
-            .take_if(|at| cursor.is_none_or(|cursor| cursor > *at));
-        activity.set_retry_pending(self.failed_at.is_some() || self.unstored.is_some());
-        activity.set_progress(backlog.pulled, Some(backlog.pulled + backlog.estimated_count()));
-        Ok(match backlog.next_due() {
-            _ if !is_writable => Next::After(RETRY_DELAY),
-            Some(due) => Next::After(due.duration_since(puller.clock.tick())),
-            None => Next::Scheduled,
-        })
-    }
-
-    async fn notified(&mut self) {
-        self.new_references = Some(self.puller.chunks.new_references.next().await);
-    }
-}
-
-/// Fetches missing chunks in the background.
+/// Finds, locates and downloads missing chunks.
 pub(crate) struct ChunkPuller {
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) store: Arc<dyn Store>,
@@ -105,29 +64,8 @@ pub(crate) struct ChunkPuller {
 }
 
 impl ChunkPuller {
-    pub(crate) fn start(self, supervisor: &Supervisor) {
-        let schedule = Schedule::every(IDLE_TIMEOUT)
-            .first_after(Duration::ZERO)
-            .retry(Backoff::new(RETRY_DELAY, RETRY_DELAY));
-        let puller = Arc::new(self);
-        supervisor.spawn_worker(Spec::new("pull"), schedule, move || {
-            // Force a full scan, because notifications consumed before a panic are not redelivered.
-            puller.chunks.new_references.request_rescan();
-            PullWorker {
-                puller: Arc::clone(&puller),
-                new_references: None,
-                failed_at: None,
-                unstored: None,
-            }
-        });
-    }
-
-    /// Updates the set of missing chunks, and fetches them if the disk has space.
-    async fn pull_missing(
-        &self,
-        new_references: Option<NewReferences>,
-        is_writable: bool,
-    ) -> Result<Option<FailedPut>, ChunkError> {
+    /// Adds the missing chunks among `new_references` to the backlog, and continues a pending scan.
+    pub(super) async fn find_missing(&self, new_references: Option<NewReferences>) -> Result<(), ChunkError> {
         match new_references {
             None => {}
             Some(NewReferences::Unknown) => self.chunks.backlog().start_scan(),
@@ -140,7 +78,6 @@ impl ChunkPuller {
                 None => self.chunks.backlog().start_scan(),
             },
         }
-        let failed = if is_writable { self.pull_due().await? } else { None };
         let after = self.chunks.backlog().scan_cursor(self.clock.tick());
         if let Some(after) = after {
             let started_at = Instant::now();
@@ -149,101 +86,147 @@ impl ChunkPuller {
             self.chunks.backlog().on_scan_page(found.ids, found.next, now);
             self.throttle(started_at).await;
         }
-        Ok(failed)
+        Ok(())
     }
 
-    /// Fetches the chunks whose next attempt is due.
-    async fn pull_due(&self) -> Result<Option<FailedPut>, ChunkError> {
-        let due = self.chunks.backlog().due(self.clock.tick());
-        if due.is_empty() {
-            return Ok(None);
-        }
-        let missing = self
-            .chunks
-            .missing(due.iter().map(|due| due.id).collect())
-            .await?;
-        let wanted: BTreeSet<ChunkId> = missing.values().flatten().copied().collect();
-        let overdue = due.iter().filter(|due| due.is_overdue);
-        let overdue: BTreeSet<ChunkId> = overdue.map(|due| due.id).collect();
-        // Drop chunks that a read has already fetched or that are no longer referenced.
-        for obsolete in due.iter().filter(|due| !wanted.contains(&due.id)) {
-            self.chunks.backlog().remove(&obsolete.id);
-        }
-        let mut pulls = Vec::new();
-        for (partition, chunks) in missing {
-            let is_leader = self.groups.leads_group(partition);
-            let (cross_region, intra_region): (Vec<_>, Vec<_>) = chunks
-                .into_iter()
-                .partition(|chunk| is_leader || overdue.contains(chunk));
-            for (chunks, includes_other_regions) in [(cross_region, true), (intra_region, false)] {
-                let batches = chunks.chunks(limits::PULL_CHUNKS_MAX);
-                pulls.extend(batches.map(|chunks| {
-                    let is_overdue = chunks.iter().any(|chunk| overdue.contains(chunk));
-                    self.pull_from_sources(partition, chunks.to_vec(), includes_other_regions, is_overdue)
-                }));
+    /// Sends each chunk to `found` with the cheapest source that has it, and reschedules the other
+    /// chunks. Among sources of equal cost, the first to respond wins.
+    pub(super) async fn search(
+        self: Arc<Self>,
+        plan: Arc<PullPlan>,
+        ids: Vec<ChunkId>,
+        found: UnboundedSender<Pull>,
+    ) {
+        let mut missing: BTreeSet<ChunkId> = ids.into_iter().collect();
+        let costs: Vec<u8> = plan.sources.iter().map(|source| self.cost(source)).collect();
+        let tiers: BTreeSet<u8> = costs.iter().copied().collect();
+        for tier in tiers {
+            let ids: Vec<ChunkId> = missing.iter().copied().collect();
+            let mut probes = FuturesUnordered::new();
+            for (index, cost) in costs.iter().enumerate() {
+                if *cost == tier {
+                    probes.push(self.probe(&plan, index, &ids));
+                }
             }
-        }
-        let pulls = stream::iter(pulls).buffer_unordered(limits::PULLS_MAX);
-        let failed: Vec<Option<FailedPut>> = pulls.collect().await;
-        Ok(failed.into_iter().flatten().next())
-    }
-
-    /// Tries each source in turn until all the chunks have been fetched.
-    async fn pull_from_sources(
-        &self,
-        partition: PartitionId,
-        mut missing: Vec<ChunkId>,
-        includes_other_regions: bool,
-        is_overdue: bool,
-    ) -> Option<FailedPut> {
-        let mut failed = None;
-        for source in self.replicator.chunk_sources(partition, includes_other_regions) {
-            // Wait for the hub's copy, so that a spoke does not upload a chunk to every region.
-            if !is_overdue && self.replicator.is_behind_hub(&source) {
-                continue;
-            }
-            let mut requested = std::mem::take(&mut missing);
-            while !requested.is_empty() {
-                let started_at = Instant::now();
-                let chunks = match self.replicator.get_chunks(&source, &requested).await {
-                    Ok(chunks) => chunks,
-                    Err(error) => {
-                        tracing::debug!(%partition, %error, "failed to fetch chunks from a node");
-                        break;
-                    }
-                };
-                let rest = requested.split_off(chunks.len());
-                for (id, chunk) in requested.into_iter().zip(chunks) {
-                    let Some(chunk) = chunk else {
-                        missing.push(id);
-                        continue;
-                    };
-                    let len = chunk.bytes().len();
-                    match self.local_chunks.store_local_chunk(chunk).await {
-                        Ok(_) => self.chunks.backlog().record_pull(&id, len),
-                        Err(error) => {
-                            failed = Some(FailedPut { id, error });
-                            self.schedule_retry(&[id]);
-                        }
+            while !missing.is_empty()
+                && let Some((index, presence)) = probes.next().await
+            {
+                for (id, is_present) in ids.iter().zip(presence) {
+                    if is_present && missing.remove(id) {
+                        // The receiver is dropped only together with this task.
+                        let _ = found.send(Pull::new(*id, &plan, index));
                     }
                 }
-                requested = rest;
-                self.throttle(started_at).await;
-            }
-            missing.extend(requested);
-            if missing.is_empty() {
-                return failed;
             }
         }
-        self.schedule_retry(&missing);
-        failed
+        let now = self.clock.tick();
+        for id in &missing {
+            if plan.is_restricted {
+                self.chunks.backlog().postpone(id, now);
+            } else {
+                self.chunks.backlog().record_failure(id, now);
+            }
+        }
     }
 
-    /// Records a failed attempt, so that the chunks are retried later.
-    fn schedule_retry(&self, chunks: &[ChunkId]) {
+    fn cost(&self, source: &ChunkSource) -> u8 {
+        match source {
+            ChunkSource::Node(_) => 0,
+            ChunkSource::Packs => 1,
+            ChunkSource::Link(_) => 2 + u8::from(self.replicator.is_behind_hub(source)),
+        }
+    }
+
+    /// Returns `index`, and whether each chunk should be requested from the source at that index.
+    async fn probe(&self, plan: &PullPlan, index: usize, ids: &[ChunkId]) -> (usize, Vec<bool>) {
+        // Without an alternative, a query would only add a round trip.
+        if plan.sources.len() == 1 && !plan.is_restricted {
+            return (index, vec![true; ids.len()]);
+        }
+        let presence = self.replicator.probe_chunks(&plan.sources[index], ids).await;
+        (index, presence.unwrap_or_default())
+    }
+
+    /// Requests chunks from their common source after `delay`, and stores them. `pulls` is not empty.
+    pub(super) async fn download(self: Arc<Self>, mut pulls: Vec<Pull>, delay: Duration) -> Download {
+        let source = pulls[0].source().clone();
+        let mut download = Download {
+            node: source.node(),
+            ..Download::default()
+        };
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        let started_at = Instant::now();
+        self.retain_needed(&mut pulls).await;
+        let ids: Vec<ChunkId> = pulls.iter().map(|pull| pull.id).collect();
+        let received = tokio::select! {
+            biased;
+            () = self.wait_until_obsolete(&ids) => return download,
+            received = self.replicator.get_chunks(&source, &ids, Priority::Background) => received,
+        };
+        let received = received.unwrap_or_else(|error| {
+            tracing::debug!(%error, "failed to fetch chunks from a node");
+            vec![None; ids.len()]
+        });
+        download.remaining = pulls.split_off(received.len());
+        let mut puts = Vec::new();
+        let mut bytes = 0_usize;
+        for (pull, chunk) in pulls.into_iter().zip(received) {
+            match chunk {
+                Some(chunk) => {
+                    bytes += chunk.bytes().len();
+                    puts.push(self.put(chunk));
+                }
+                None => download.failed.push(pull),
+            }
+        }
+        download.average_bytes = bytes.checked_div(puts.len());
+        // Concurrent puts share an fsync.
+        download.unstored = join_all(puts).await.into_iter().flatten().next();
+        download.duration = started_at.elapsed();
+        if !source.is_remote() {
+            self.throttle(started_at).await;
+        }
+        download
+    }
+
+    /// Returns to the backlog the pulls whose circumstances changed while they were queued.
+    async fn retain_needed(&self, pulls: &mut Vec<Pull>) {
+        let ids: Vec<ChunkId> = pulls.iter().map(|pull| pull.id).collect();
+        // After an error, the worker repeats the check and reports the error.
+        let missing = self.chunks.missing(ids).await.unwrap_or_default();
+        let missing: BTreeSet<ChunkId> = missing.into_values().flatten().collect();
         let now = self.clock.tick();
-        let mut missing = self.chunks.backlog();
-        chunks.iter().for_each(|chunk| missing.record_failure(chunk, now));
+        pulls.retain(|pull| {
+            let is_deposed = pull.plan.is_leader && !self.groups.leads_group(pull.plan.partition);
+            let mut backlog = self.chunks.backlog();
+            if is_deposed || !missing.contains(&pull.id) {
+                backlog.reschedule(&pull.id, now);
+                return false;
+            }
+            let is_claimed = backlog.claimed.contains(&pull.id);
+            if is_claimed {
+                backlog.postpone(&pull.id, now);
+            }
+            !is_claimed
+        });
+    }
+
+    /// Waits until none of `ids` is in the backlog.
+    async fn wait_until_obsolete(&self, ids: &[ChunkId]) {
+        let is_needed = || ids.iter().any(|id| self.chunks.backlog().contains(id));
+        while is_needed() {
+            sleep(OBSOLETE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Stores a chunk. On failure, schedules another attempt and returns the error.
+    async fn put(&self, chunk: Chunk) -> Option<(ChunkId, ChunkError)> {
+        let id = chunk.id();
+        let error = self.local_chunks.store_fetched_chunk(chunk).await.err()?;
+        self.chunks.backlog().record_failure(&id, self.clock.tick());
+        Some((id, error))
     }
 
     /// Pauses in proportion to the time since `started_at`, if client requests are in flight.

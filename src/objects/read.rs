@@ -19,6 +19,7 @@ use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::object::{ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
 use crate::objects::frames::Opener;
+use crate::objects::prefetch::{Piece, Prefetch, Prefetcher};
 use crate::objects::replicas::ChunkReplicas;
 use crate::ports::chunks::{ChunkPin, ChunkStore};
 
@@ -30,6 +31,9 @@ const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const REFETCH_DELAYS_MS: [u64; 3] = [100, 400, 1500];
 /// Time after which no further attempt starts. S3 clients time out after a minute.
 const REFETCH_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Number of manifests that are loaded concurrently before a download. Each can take a WAN round trip.
+const CHECKED_MANIFESTS: usize = 8;
 
 /// An ordered stream of object data. Items after an error must be ignored.
 pub(crate) struct ObjectReader {
@@ -49,9 +53,6 @@ impl Stream for ObjectReader {
         }
     }
 }
-
-/// A byte range within a chunk.
-type Piece = (ChunkRef, Range<u64>);
 
 /// Maps a byte range onto items of the given lengths that are laid out end to end. Returns each
 /// item that overlaps `range`, with the overlapping bytes as offsets within that item.
@@ -173,17 +174,23 @@ impl ObjectReader {
             }
             ObjectBytes::Manifests(manifests) => {
                 admission.count_body(chunk_list_bytes(manifests, &range))?;
-                [(); 2].map(|()| manifest_pieces(replicas, partition, manifests, &range))
+                [CHECKED_MANIFESTS, 1]
+                    .map(|ahead| manifest_pieces(replicas, partition, manifests, &range, ahead))
             }
         };
         // The first chunk needs no check, because it is read before this function returns.
         let later = checked.skip(1).map(|piece| piece.map(|(chunk, _)| chunk.id));
-        replicas
+        let is_remote = replicas
             .check_available(partition, later.boxed(), admission)
             .await?;
+        let pieces = if is_remote {
+            Prefetcher::wrap(pieces, replicas, partition, admission)
+        } else {
+            pieces.map(|piece| (piece, None)).boxed()
+        };
         let (replicas, admission, mut previous) = (Arc::clone(replicas), admission.clone(), None);
         let is_tiered_by_access = version.storage().class.tier().is_none();
-        let read = pieces.map(move |piece| {
+        let read = pieces.map(move |(piece, prefetch)| {
             if let (true, Ok((chunk, _))) = (is_tiered_by_access, &piece) {
                 replicas.record_access(&chunk.id);
             }
@@ -195,7 +202,7 @@ impl ObjectReader {
                 _finished: finished,
             };
             let replicas = Arc::clone(&replicas);
-            async move { read_piece(&replicas, partition, piece?, &mut permits).await }
+            async move { read_piece(&replicas, partition, piece?, prefetch, &mut permits).await }
         });
         let mut rest = read.buffered(limits::READ_AHEAD_CHUNKS).boxed();
         let first = rest.next().await.transpose()?;
@@ -207,19 +214,20 @@ impl ObjectReader {
     }
 }
 
-/// Streams the chunk ranges that cover `range`, loading each manifest on demand.
+/// Streams the chunk ranges that cover `range`, loading `concurrency` manifests at a time.
 fn manifest_pieces(
     replicas: &Arc<ChunkReplicas>,
     partition: PartitionId,
     manifests: &[ManifestRef],
     range: &Range<u64>,
+    concurrency: usize,
 ) -> BoxStream<'static, Result<Piece, RegionError>> {
     let manifests = split_range(
         manifests.iter().map(|manifest| (manifest.id, manifest.len)),
         range,
     );
     let replicas = Arc::clone(replicas);
-    let listed = stream::iter(manifests).then(move |(manifest, range)| {
+    let listed = stream::iter(manifests).map(move |(manifest, range)| {
         let replicas = Arc::clone(&replicas);
         async move {
             let listed = replicas.read_manifest(partition, manifest).await;
@@ -228,7 +236,7 @@ fn manifest_pieces(
             found.unwrap_or_else(|error| vec![Err(error)])
         }
     });
-    listed.flat_map(stream::iter).boxed()
+    listed.buffered(concurrency).flat_map(stream::iter).boxed()
 }
 
 /// Repeats a fetch that failed with `error` after the response had started, when a failure can only
@@ -253,26 +261,42 @@ async fn refetch<F: Future<Output = Result<Bytes, RegionError>>>(
     Err(error)
 }
 
+async fn read_chunk(
+    replicas: &ChunkReplicas,
+    partition: PartitionId,
+    chunk: ChunkRef,
+    permits: &mut ChunkPermits,
+) -> Result<(Bytes, Permit), RegionError> {
+    let permit = permits.acquire(Queue::ReadChunks).await?;
+    if let Some(bytes) = replicas.read_local(chunk.id).await {
+        return Ok((bytes, permit));
+    }
+    // Release the read permit, so that a slow fetch does not block local reads.
+    drop(permit);
+    let permit = permits.acquire(Queue::FetchedChunks).await?;
+    let bytes = match replicas.fetch(partition, chunk.id).await {
+        Err(error) if !permits.is_first => {
+            Box::pin(refetch(error, || replicas.chunk(partition, chunk.id))).await?
+        }
+        fetched => fetched?,
+    };
+    Ok((bytes, permit))
+}
+
 async fn read_piece(
     replicas: &ChunkReplicas,
     partition: PartitionId,
     (chunk, range): Piece,
+    prefetch: Option<Prefetch>,
     permits: &mut ChunkPermits,
 ) -> Result<Bytes, RegionError> {
-    let mut permit = permits.acquire(Queue::ReadChunks).await?;
-    let bytes = match replicas.read_local(chunk.id).await {
-        Some(bytes) => bytes,
-        None => {
-            // Release the read permit, so that a slow fetch does not block local reads.
-            drop(permit);
-            permit = permits.acquire(Queue::FetchedChunks).await?;
-            match replicas.fetch(partition, chunk.id).await {
-                Err(error) if !permits.is_first => {
-                    Box::pin(refetch(error, || replicas.chunk(partition, chunk.id))).await?
-                }
-                fetched => fetched?,
-            }
-        }
+    let prefetched = match prefetch {
+        Some(task) => task.await.ok().flatten(),
+        None => None,
+    };
+    let (bytes, permit) = match prefetched {
+        Some(prefetched) => prefetched,
+        None => read_chunk(replicas, partition, chunk, permits).await?,
     };
     if bytes.len() as u64 != u64::from(chunk.len) {
         let message = format!(

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::{OptionFuture, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::admission::Admission;
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
@@ -14,14 +16,16 @@ use crate::coordinator::executor::Executor;
 use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::sessions::Sessions;
 use crate::model::errors::{Committed, RegionError};
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
-use crate::model::object::{ChunkId, ObjectVersion};
+use crate::model::object::{ChunkId, ObjectBytes, ObjectVersion};
 use crate::model::partitioning::partition_of;
 use crate::model::request::{Action, Operation, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::objects::replicas::ChunkReplicas;
+use crate::ports::link::Connection;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::peer_region::PeerRegion;
 use crate::topology::peer_regions::PeerRegions;
@@ -56,6 +60,7 @@ impl RecordExecutor {
             request.consistency = Some(Consistency::Strong);
         }
         let deadline = Instant::now() + request.timeout;
+        let mut transfer = self.start_transfer(&request);
         let barriers = &self.executor.forwarder.barriers;
         let response = barriers.execute(&self.executor, &mut request, admission).await?;
         let output = response.result?;
@@ -77,7 +82,12 @@ impl RecordExecutor {
             }
             let partition = partition_of(&write.namespace, &write.key, self.identity.partitions);
             // Boxed, because most requests do not need this large future.
-            let replicated = Box::pin(self.wait_for_replication(partition, version, deadline)).await;
+            let polling = Box::pin(self.wait_for_replication(partition, version, deadline));
+            let replicated = tokio::select! {
+                biased;
+                Some(Ok(Some(()))) = OptionFuture::from(transfer.take()) => Ok(()),
+                polled = polling => polled,
+            };
             replicated.map_err(|reason| RegionError::TimedOut {
                 reason,
                 committed: Committed::Locally {
@@ -87,6 +97,53 @@ impl RecordExecutor {
             })?;
         }
         Ok(output.value)
+    }
+
+    /// Starts [`Self::transfer`] if `request` writes one object whose chunks need a majority of regions.
+    fn start_transfer(&self, request: &Request) -> Option<AbortOnDropHandle<Option<()>>> {
+        let Action::Write(transaction) = &request.action else {
+            return None;
+        };
+        let mut puts = transaction
+            .writes
+            .iter()
+            .filter_map(|write| match &write.operation {
+                Operation::PutObject { version, .. } => Some((write, version)),
+                _ => None,
+            });
+        let (write, version) = puts.next()?;
+        if puts.next().is_some()
+            || matches!(version.bytes, ObjectBytes::Inline(_))
+            || !self
+                .global_quorum
+                .needs_majority(request, self.executor.effective_level(request))
+            || self.peers.levels.active() < FeatureLevel::V3
+        {
+            return None;
+        }
+        let partition = partition_of(&write.namespace, &write.key, self.identity.partitions);
+        let transferring = self.clone().transfer(partition, Arc::clone(version));
+        Some(AbortOnDropHandle::new(tokio::spawn(transferring)))
+    }
+
+    /// Makes the nearest majority of regions fetch a version's chunks ahead of their backlogs. Returns
+    /// `None` if any of those regions fails. The chunks then replicate in the background.
+    async fn transfer(self, partition: PartitionId, version: Arc<ObjectVersion>) -> Option<()> {
+        let chunks = self.replicas.all_chunks(partition, &version).await.ok()?;
+        let epoch = self.peers.current();
+        let mut leaders: Vec<Arc<dyn Connection>> = Vec::new();
+        for peer in epoch.voters() {
+            let mut links = peer.links().iter();
+            let leader =
+                links.find(|link| link.leads().contains(partition) && self.peers.is_responsive(link));
+            leaders.extend(leader.and_then(|link| link.outbound()));
+        }
+        leaders.sort_by_cached_key(|connection| connection.round_trip());
+        let mut transfers = Vec::new();
+        for connection in leaders.get(..epoch.remote_quorum())? {
+            transfers.push(ChunkReplicator::replicate_to(connection.as_ref(), &chunks));
+        }
+        try_join_all(transfers).await.ok().map(drop)
     }
 
     /// Waits until a majority of regions has the chunks of an object version. The version's

@@ -23,7 +23,10 @@ use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion};
+use crate::model::tick::Tick;
 use crate::packs::PackReader;
+use crate::ports::clock::Clock as _;
+use crate::ports::link::Priority;
 use crate::topology::group_table::GroupTable;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::manifest;
@@ -92,6 +95,10 @@ impl ChunkReplicas {
         self.local_chunks.read_local_chunk(id).await
     }
 
+    pub(super) fn now(&self) -> Tick {
+        self.local_chunks.clock.tick()
+    }
+
     /// Records a read of an `INTELLIGENT_TIERING` object's chunk.
     pub(super) fn record_access(&self, id: &ChunkId) {
         self.local_chunks.packs.record_access(id);
@@ -143,13 +150,14 @@ impl ChunkReplicas {
 
     /// Fails unless each of `chunks` is on this node or on a reachable node. A download calls this
     /// before its response starts. Once the status line is sent, a missing chunk can only be
-    /// reported by closing the connection.
+    /// reported by closing the connection. Returns whether any chunk is only in other regions.
     pub(super) async fn check_available(
         &self,
         partition: PartitionId,
         chunks: impl Stream<Item = Result<ChunkId, RegionError>> + Unpin,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<bool, RegionError> {
+        let mut is_remote = false;
         let mut pages = chunks.chunks(limits::CHUNK_PAGE_MAX);
         while let Some(page) = pages.next().await {
             let mut missing = page.into_iter().collect::<Result<BTreeSet<_>, _>>()?;
@@ -164,6 +172,7 @@ impl ChunkReplicas {
             }
             for (includes_other_regions, limit) in [(false, REGION_TIMEOUT), (true, CLUSTER_TIMEOUT)] {
                 if !missing.is_empty() {
+                    is_remote |= includes_other_regions;
                     let _permit = admission.acquire(Queue::ForwardedRequests).await;
                     let sources = self.replicator.chunk_sources(partition, includes_other_regions);
                     let _ = timeout(limit, self.remove_available(sources, &mut missing)).await;
@@ -179,7 +188,7 @@ impl ChunkReplicas {
                 return Err(chunk_unavailable(&self.local_chunks.packs, *id).await);
             }
         }
-        Ok(())
+        Ok(is_remote)
     }
 
     /// Queries `sources` concurrently and removes the chunks that they have from `missing`.
@@ -300,12 +309,13 @@ async fn fetch_from_peers(
     if let Some(chunk) = Box::pin(local_chunks.packs.read_striped(id)).await {
         return Ok(chunk.bytes().clone());
     }
+    let _claim = local_chunks.claim(&[id]);
     let Some((source, chunk)) = Box::pin(find_chunk(&replicator, partition, id)).await else {
         return Err(chunk_unavailable(&local_chunks.packs, id).await);
     };
     if groups.holds(partition)
         && !matches!(source, ChunkSource::Packs)
-        && let Err(error) = local_chunks.store_local_chunk(chunk.clone()).await
+        && let Err(error) = local_chunks.store_fetched_chunk(chunk.clone()).await
     {
         tracing::debug!(%partition, %error, "failed to store a chunk fetched for a read");
     }
@@ -357,7 +367,7 @@ async fn wait_for_link_failure(peers: &PeerRegions, source: &ChunkSource) {
 }
 
 async fn download(replicator: &ChunkReplicator, source: &ChunkSource, id: ChunkId) -> Option<Chunk> {
-    match replicator.get_chunks(source, &[id]).await {
+    match replicator.get_chunks(source, &[id], Priority::Foreground).await {
         Ok(chunks) => chunks.into_iter().next().flatten(),
         Err(error) => {
             tracing::debug!(%id, %error, "failed to fetch a chunk from a node");

@@ -194,6 +194,7 @@ impl Objects {
                 admission,
             )
             .await
+            .map(drop)
     }
 
     /// Reads a chunk that a row of `partition` refers to, from any node that has it.

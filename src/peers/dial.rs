@@ -18,13 +18,14 @@ use crate::peers::boot_ids::BootIds;
 use crate::peers::connection::PeerConnection;
 use crate::peers::error::ConnectionError;
 use crate::peers::handshake::Handshaker;
-use crate::peers::region_lists;
+use crate::peers::serve::Listener;
 use crate::peers::service::PeerService;
 use crate::peers::tunnel::Tunnels;
+use crate::peers::{callbacks, region_lists};
 use crate::ports::clock::Clock;
 use crate::ports::entropy::Entropy;
 use crate::ports::error_chain;
-use crate::ports::link::{Connection, DialTarget, Network, Stream};
+use crate::ports::link::{Connection, DialTarget, Stream};
 use crate::supervision::{Activity, Failure};
 use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::Introduction;
@@ -54,7 +55,7 @@ pub(super) struct Dialer {
     pub(super) handshaker: Arc<Handshaker>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) entropy: Arc<dyn Entropy>,
-    pub(super) network: Arc<dyn Network>,
+    pub(super) listener: Arc<Listener>,
     pub(super) boot_ids: Arc<BootIds>,
     pub(super) service: Arc<dyn PeerService>,
     pub(super) target: DialTarget,
@@ -155,7 +156,7 @@ impl Dialer {
     async fn dial(&self, route: Option<&Route>) -> Result<Arc<dyn Connection>, ConnectionError> {
         match &self.tunnels {
             Some(tunnels) => Box::pin(tunnels.dial(self.node(), route)).await,
-            None => Ok(self.network.dial(&self.target).await?),
+            None => Ok(Box::pin(self.listener.callbacks.dial(&self.target)).await?),
         }
     }
 
@@ -226,6 +227,7 @@ impl Dialer {
             () = rerouted => Err(ConnectionError::Rerouted),
             result = self.service.run_outbound(remote, &connection, control) => result,
             result = self.peer.run(&connection) => result,
+            result = callbacks::serve(&self.listener, &self.target, connection.as_ref()) => result,
             never = pushing_lists => Ok(never),
         };
         let Err(error) = result;

@@ -176,6 +176,12 @@ impl RowFetch<'_> {
             Message::ResponsePart(chunk) => chunk,
             other => return Err(response_error(other).into()),
         };
+        // Lets the peer send another chunk. The peer stops reading after its last chunk.
+        let _ = self
+            .stream
+            .sender
+            .send(Message::Acknowledge(Vec::new()).encode())
+            .await;
         let bytes = chunk.clone();
         // A chunk contains thousands of rows, so validate it on the blocking pool.
         let validate = move || {

@@ -9,7 +9,7 @@ use crate::model::feature_level::{FeatureLevel, LevelState};
 use crate::model::region_list::{Comparison, Epoch, RegionList};
 use crate::peers::error::{ConnectionError, HANDSHAKE_TIMEOUT, HandshakeError};
 use crate::peers::streams::{next, open, unexpected};
-use crate::ports::link::{Connection, DialTarget, PeerIdentity, Stream};
+use crate::ports::link::{Connection, DialTarget, PeerIdentity, Priority, Stream};
 use crate::topology::feature_levels::Release;
 use crate::topology::peer_node::PeerNode;
 use crate::topology::region_table::RegionTable;
@@ -86,6 +86,7 @@ impl Handshaker {
             (control, Message::Hello(remote)) => (control, remote),
             (_, other) => return Err(unexpected(&other, "a hello")),
         };
+        control.sender.set_priority(Priority::Control);
         let admitted = self.admit(&remote, connection.peer());
         if let (Err(HandshakeError::Membership(_)), Some(table)) = (&admitted, &self.regions) {
             let list = Message::Regions(Arc::clone(table.peers.list()));

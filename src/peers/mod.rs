@@ -12,6 +12,7 @@
 //! - `fetch_rows`, `serve_rows`: partition digests and rows, for anti-entropy and resync.
 //! - `region_lists`: the region list, which every connection keeps up to date.
 //! - `levels`: the feature level, during the finalization of an upgrade.
+//! - `callbacks`: connections to nodes that cannot be dialed.
 //! - `tunnel`: connections that pass through hubs.
 //! - `placements`: connections between the engines of a placement.
 //! - `streams::open`: a stream for anything else, such as commits.
@@ -20,6 +21,7 @@
 //! connections start once this node has loaded its partitions.
 
 mod boot_ids;
+mod callbacks;
 mod connection;
 mod dial;
 pub(crate) mod error;
@@ -48,6 +50,7 @@ use std::sync::{Arc, Once, OnceLock};
 
 use parking_lot::Mutex;
 
+use crate::peers::callbacks::Callbacks;
 use crate::peers::connection::PeerConnection;
 use crate::peers::dial::Dialer;
 use crate::peers::placements::{PlacementListeners, PlacementNetworks};
@@ -88,7 +91,7 @@ impl Dialers {
                 handshaker: Arc::clone(&self.listener.handshaker),
                 clock: Arc::clone(&self.clock),
                 entropy: Arc::clone(&self.entropy),
-                network: Arc::clone(&self.listener.network),
+                listener: Arc::clone(&self.listener),
                 boot_ids: Arc::clone(&self.listener.boot_ids),
                 service: Arc::clone(service),
                 target: target.clone(),
@@ -122,16 +125,19 @@ impl Peers {
         supervisor: Supervisor,
     ) -> Self {
         let (region, node) = (handshaker.local.region, handshaker.local.node);
+        let callbacks = Arc::new(Callbacks::new(Arc::clone(&network)));
         let tunnels = handshaker.regions.as_ref().map(|table| Tunnels {
             local: PeerNode { region, node },
             peers: Arc::clone(&table.peers),
             network: Arc::clone(&network),
+            callbacks: Arc::clone(&callbacks),
             clock: Arc::clone(&clock),
         });
         let listener = Arc::new(Listener {
             tunnels: tunnels.map(Arc::new),
             handshaker: Arc::new(handshaker),
             network,
+            callbacks,
             boot_ids: Arc::default(),
             placements: Arc::default(),
             local_service: service,

@@ -11,10 +11,12 @@ use tokio::task::JoinSet;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::peers::boot_ids::BootIds;
+use crate::peers::callbacks::Callbacks;
 use crate::peers::error::ConnectionError;
 use crate::peers::handshake::Handshaker;
 use crate::peers::placements::PlacementListeners;
 use crate::peers::responses::Responder;
+use crate::peers::streams::priority;
 use crate::peers::tunnel::Tunnels;
 use crate::peers::{PeerService, levels, region_lists};
 use crate::ports::error_chain;
@@ -28,6 +30,7 @@ use crate::wire::messages::{Introduction, Message};
 pub(super) struct Listener {
     pub(super) handshaker: Arc<Handshaker>,
     pub(super) network: Arc<dyn Network>,
+    pub(super) callbacks: Arc<Callbacks>,
     /// `None` only in tests of one region.
     pub(super) tunnels: Option<Arc<Tunnels>>,
     pub(super) placements: Arc<PlacementListeners>,
@@ -50,7 +53,7 @@ impl Listener {
     }
 
     /// Serves one connection until it closes.
-    async fn serve(self: Arc<Self>, mut connection: Arc<dyn Connection>) {
+    pub(super) async fn serve(self: Arc<Self>, mut connection: Arc<dyn Connection>) {
         let service = match connection.peer().region == self.handshaker.local.region {
             true => Some(&self.local_service),
             false => self.remote_service.get(),
@@ -70,6 +73,7 @@ impl Listener {
                 connection = tunnel;
                 Handshaker::first_message(connection.as_ref()).await
             }
+            (Ok((_, Message::Callback)), _) => return self.callbacks.accept(connection),
             (first, _) => first,
         };
         let peer = PeerNode::from(connection.peer());
@@ -111,6 +115,9 @@ impl Listener {
         let welcome = Message::Welcome(self.handshaker.introduction()).encode();
         control.sender.send(welcome).await?;
         self.rejections.lock().remove(&peer.node);
+        if peer.region != self.handshaker.local.region {
+            self.callbacks.on_admitted(&remote, connection);
+        }
         self.boot_ids.record(*peer, remote.boot_id);
 
         let remote = Arc::new(remote);
@@ -172,7 +179,9 @@ async fn serve_stream(
         Ok(None) | Err(LinkError::Failed(_)) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
-    match (Message::decode_shared(&frame)?, regions) {
+    let first = Message::decode_shared(&frame)?;
+    stream.sender.set_priority(priority(&first));
+    match (first, regions) {
         (Message::Requests(first), _) => responder.serve(first, stream).await,
         (Message::Regions(list), Some((table, _))) => {
             let (region, node) = (remote.region, remote.node);

@@ -8,7 +8,9 @@ use tokio::time::Instant;
 
 use crate::admission::Admissions;
 use crate::health::scrub::ScrubState;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{PartitionId, RegionId};
+use crate::model::limits;
 use crate::model::repair::RowSelection;
 use crate::ports::blocking::BlockingTaskError;
 use crate::ports::error_chain;
@@ -150,6 +152,9 @@ impl RowServer {
         if held.is_none() || self.groups.replica_generation(partition) != held {
             return Err(ServeError::Closed);
         }
+        // Earlier releases do not acknowledge chunks.
+        let has_window = self.peers.levels.active() >= FeatureLevel::V3;
+        let mut sent_chunks = 0;
         loop {
             let started = Instant::now();
             let read = move || {
@@ -164,7 +169,12 @@ impl RowServer {
             // Exclude the time spent sending.
             let delay = THROTTLE.delay(started);
             if let Some((frame, is_last)) = frame? {
+                let is_window_full = has_window && sent_chunks >= limits::RESYNC_WINDOW_CHUNKS;
+                if is_window_full && stream.receiver.receive().await?.is_none() {
+                    return Ok(());
+                }
                 stream.sender.send(frame).await?;
+                sent_chunks += 1;
                 if is_last {
                     return Ok(());
                 }

@@ -2,13 +2,31 @@
 
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::peers::error::ConnectionError;
-use crate::ports::link::{Connection, FrameReceiver, Stream};
+use crate::ports::link::{Connection, FrameReceiver, Priority, Stream};
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::Message;
+use crate::wire::requests::ChunkRequest;
+
+/// Returns the initial priority of the responses on a stream that starts with `first`.
+pub(crate) fn priority(first: &Message) -> Priority {
+    match first {
+        Message::Hello(_) => Priority::Control,
+        Message::GetRows { .. } => Priority::Background,
+        Message::Fetch { .. } => Priority::Foreground,
+        Message::StreamRequest(request) => match ChunkRequest::peek(request) {
+            Some(ChunkRequest::Pull(_)) => Priority::Background,
+            Some(ChunkRequest::Read(_) | ChunkRequest::Get(_)) => Priority::Foreground,
+            _ => Priority::Normal,
+        },
+        _ => Priority::Normal,
+    }
+}
 
 /// Opens a stream and sends the first message, which determines the stream's purpose.
 pub(crate) async fn open(connection: &dyn Connection, first: &Message) -> Result<Stream, ConnectionError> {
     let mut stream = connection.open_stream().await?;
+    // A request for bulk data is small, and must not wait behind bulk data in its own direction.
+    stream.sender.set_priority(priority(first).max(Priority::Normal));
     stream.sender.send(first.encode()).await?;
     Ok(stream)
 }

@@ -4,6 +4,8 @@
 //! whose encoding is defined in `wire`. Implemented over QUIC by `transport`, and over a simulated
 //! network in simulation.
 
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -11,6 +13,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::model::health::Condition;
 use crate::model::ids::{ClusterName, NodeId, RegionId};
 
 /// A peer's identity according to its certificate.
@@ -149,6 +152,20 @@ pub enum LinkError {
     Failed(String),
 }
 
+/// Precedence of a stream's outgoing data, lowest first. Streams of equal priority share the link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Priority {
+    /// Bulk data that no client is waiting for, such as a backlog or a resync.
+    Background,
+    /// Bulk data that a client is waiting for.
+    Foreground,
+    /// Log shipping, calls and queries.
+    #[default]
+    Normal,
+    /// Small frames such as heartbeats. A bandwidth cap counts these frames but never delays them.
+    Control,
+}
+
 /// Sends frames, in order, on one stream.
 #[async_trait]
 pub trait FrameSender: Send {
@@ -157,6 +174,9 @@ pub trait FrameSender: Send {
     /// # Errors
     /// Fails if the stream or connection is closed.
     async fn send(&mut self, frame: Bytes) -> Result<(), LinkError>;
+
+    /// Sets the priority of this direction of the stream. The peer's sender is not affected.
+    fn set_priority(&mut self, _priority: Priority) {}
 }
 
 /// Receives frames, in order, from one stream.
@@ -188,14 +208,20 @@ pub struct Stream {
 pub struct Traffic {
     pub sent_bytes: u64,
     pub received_bytes: u64,
+    /// Sent bytes that the transport has declared lost.
+    pub lost_bytes: u64,
 }
 
 impl std::ops::AddAssign for Traffic {
     fn add_assign(&mut self, other: Self) {
         self.sent_bytes += other.sent_bytes;
         self.received_bytes += other.received_bytes;
+        self.lost_bytes += other.lost_bytes;
     }
 }
+
+/// Maximum bytes per second, including packet headers, that a node sends to each neighbor region.
+pub type BandwidthCaps = BTreeMap<RegionId, NonZeroU64>;
 
 /// An authenticated connection to one node.
 #[async_trait]
@@ -243,6 +269,19 @@ pub trait Network: Send + Sync + 'static {
     /// Returns the next inbound connection that completes its handshake, or `None` after shutdown.
     /// The transport logs failed handshakes with the reason and the peer's address.
     async fn accept(&self) -> Option<Arc<dyn Connection>>;
+
+    /// Replaces all bandwidth caps. All current and future connections to a region share its cap.
+    fn set_bandwidth_caps(&self, _caps: &BandwidthCaps) {}
+
+    /// Returns the total bytes that have counted toward the cap of a region. Never decreases.
+    fn capped_bytes(&self, _region: RegionId) -> u64 {
+        0
+    }
+
+    /// Returns the host setting that limits throughput, if any.
+    fn host_limit(&self) -> Option<Condition> {
+        None
+    }
 
     /// Stops accepting and closes all connections.
     async fn shutdown(&self);

@@ -286,9 +286,9 @@ impl HeartbeatReceiver {
     }
 
     /// Starts fetching missing changes from region `holder`. Changes from a third region are
-    /// fetched if that region is unreachable. The holder's own changes are fetched if its log
-    /// shipping is stuck. Also detects local data loss by checking which of this region's changes
-    /// the holder has.
+    /// fetched if the link to that region is down or paused. The holder's own changes are fetched if
+    /// its log shipping is stuck. Also detects local data loss by checking which of this region's
+    /// changes the holder has.
     ///
     /// Only covers partitions that this node leads, since followers receive changes from their
     /// leader.
@@ -303,9 +303,7 @@ impl HeartbeatReceiver {
                 || (is_steady
                     && dot.replica.region != peer
                     && self.peers.region(&dot.replica.region).is_none_or(|origin| {
-                        !origin.is_paused_at_either_end()
-                            && !origin.is_quarantined(now)
-                            && !origin.is_reachable(now, self.peers.timeout_ms())
+                        !origin.is_quarantined(now) && !origin.is_reachable(now, self.peers.timeout_ms())
                     }))
         };
         let is_quarantined = holder.is_quarantined(now);

@@ -11,11 +11,13 @@ use crate::model::hubs::HubLayout;
 use crate::model::ids::RegionId;
 use crate::model::limits;
 use crate::model::replication::vector_stream::VectorStream;
+use crate::model::vector::Dot;
 use crate::partition::{Origin, PartitionHandle, PartitionMessage, Receipts};
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::unexpected;
 use crate::ports::clock::ClusterClock;
 use crate::ports::link::Stream;
+use crate::replication::apply_window::ApplyWindow;
 use crate::replication::lane::LaneReceipts;
 use crate::telemetry::tracer::Tracer;
 use crate::telemetry::violations::{Violation, Violations};
@@ -52,9 +54,13 @@ impl CommitReceiver {
         let queue = Arc::new(Semaphore::new(limits::REMOTE_COMMITS_QUEUED_MAX));
         let vectors = VectorStream::new(!self.hubs.is_mesh());
         let receive = async {
+            let mut window = ApplyWindow::default();
             while let Some(frame) = receiver.receive().await? {
                 match Message::decode(&frame)? {
-                    Message::Batch(packed) => self.handle_batch(peer, packed, &receipts, &queue).await?,
+                    Message::Batch(packed) => {
+                        self.handle_batch(peer, packed, &receipts, &queue, &mut window)
+                            .await?;
+                    }
                     Message::Traced(commits) => receipts.register_traced(commits),
                     other => return Err(unexpected(&other, "a batch")),
                 }
@@ -74,6 +80,7 @@ impl CommitReceiver {
         packed: Batch,
         receipts: &Arc<LaneReceipts>,
         queue: &Arc<Semaphore>,
+        window: &mut ApplyWindow,
     ) -> Result<(), ConnectionError> {
         for (partition, encoded) in batch::unpack(packed)?.parts {
             let Some(handle) = self.handles.get(usize::from(partition.0)) else {
@@ -99,6 +106,10 @@ impl CommitReceiver {
             let failure = self
                 .check_origins(peer, &mut commits)
                 .or(failure.map(|error| error.to_string()));
+            if let Some(last) = commits.last().map(last_change) {
+                let bytes = commits.iter().map(|sent| sent.bytes.len()).sum();
+                window.reserve(&self.partitions, partition, last, bytes).await;
+            }
             let permits = commits.len().clamp(1, limits::REMOTE_COMMITS_QUEUED_MAX);
             let permits = u32::try_from(permits).expect("clamped to a small limit");
             let permit = Arc::clone(queue).acquire_many_owned(permits).await.ok();
@@ -138,6 +149,13 @@ impl CommitReceiver {
         let detail = format!("{region} sent unsolicited changes from {origin}");
         self.violations.record(Violation::ForeignChanges, &peer, &detail);
         Some(detail)
+    }
+}
+
+fn last_change(sent: &EncodedCommit) -> Dot {
+    Dot {
+        replica: sent.commit.origin,
+        seq: sent.commit.last_seq(),
     }
 }
 

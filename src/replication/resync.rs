@@ -12,8 +12,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use crate::model::entry::ResyncStep;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
@@ -303,6 +305,16 @@ impl Resyncer {
         plan
     }
 
+    /// Returns the number of concurrent transfers. Below feature level 3, each transfer can occupy a
+    /// stream's whole receive window.
+    fn transfers_max(&self) -> usize {
+        if self.surveyor.peers.levels.active() >= FeatureLevel::V3 {
+            limits::RESYNCS_MAX
+        } else {
+            limits::RESYNC_MERGES_MAX
+        }
+    }
+
     /// Runs one resync round. Returns `false` if any partition failed.
     async fn resync_round(
         &self,
@@ -326,18 +338,19 @@ impl Resyncer {
             activity.record_error(&external(message));
             return false;
         }
+        let merges = &Semaphore::new(limits::RESYNC_MERGES_MAX);
         let transfers = sources
             .into_iter()
             .filter(|(partition, ..)| is_led_locally(partition));
         let transfers: Vec<_> = transfers
             .map(|(partition, source, connection)| async move {
-                let result = self.importer.import(partition, source, &connection).await;
+                let result = self.importer.import(partition, source, &connection, merges).await;
                 (partition, source, result)
             })
             .collect();
         let (mut done, total, mut failed) = (0, transfers.len() as u64, Vec::new());
         activity.set_progress(done, Some(total));
-        let mut transfers = stream::iter(transfers).buffer_unordered(limits::RESYNCS_MAX);
+        let mut transfers = stream::iter(transfers).buffer_unordered(self.transfers_max());
         while let Some((partition, source, result)) = transfers.next().await {
             if let Err(error) = result {
                 let error = error_chain(&error);

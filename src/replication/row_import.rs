@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::model::entry::ResyncStep;
@@ -66,14 +66,15 @@ pub(crate) struct RowImporter {
 }
 
 impl RowImporter {
-    /// Resyncs one partition and publishes the outcome.
+    /// Resyncs one partition and publishes the outcome. `merges` limits concurrent merges.
     pub(super) async fn import(
         &self,
         partition: PartitionId,
         source: RegionId,
         connection: &Arc<dyn Connection>,
+        merges: &Semaphore,
     ) -> Result<(), ResyncError> {
-        let outcome = self.resync_from(partition, connection).await;
+        let outcome = self.resync_from(partition, connection, merges).await;
         if let Err(ResyncError::Rows(FetchRowsError::Snapshot(SnapshotError::Inconsistent(_)))) = outcome {
             report_corruption(connection, partition).await;
         }
@@ -90,6 +91,7 @@ impl RowImporter {
         &self,
         partition: PartitionId,
         connection: &Arc<dyn Connection>,
+        merges: &Semaphore,
     ) -> Result<u64, ResyncError> {
         let mut rows = self.fetcher.request_all(connection, partition).await?;
         let (mut number, mut next) = (0, rows.next().await?);
@@ -104,6 +106,7 @@ impl RowImporter {
         let source = PeerNode::from(connection.peer());
         self.wait_for_origin_confirmation(source, partition, &rows.vector())
             .await?;
+        let _permit = merges.acquire().await;
         // The rows may have been received before their source was evicted.
         let list = self.peers.list();
         if list.is_fenced(&source.region)

@@ -18,6 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::RwLock;
 
 use crate::model::chunk::{Chunk, ChunkOwner};
+use crate::model::exposure::ExposureState;
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
@@ -60,6 +61,7 @@ pub struct NodeChunks {
     pub quarantine: Quarantine,
     manifest_ages: Mutex<ManifestAges>,
     backlog: Mutex<MissingChunks>,
+    exposure: Mutex<ExposureState>,
 }
 
 impl NodeChunks {
@@ -82,12 +84,18 @@ impl NodeChunks {
             sweeps: ChunkSweeps::default(),
             manifest_ages: Mutex::default(),
             backlog: Mutex::default(),
+            exposure: Mutex::default(),
         }
     }
 
     /// Locks the missing chunks that this node has yet to fetch. Hold the guard only briefly.
     pub fn backlog(&self) -> MutexGuard<'_, MissingChunks> {
         self.backlog.lock()
+    }
+
+    /// Locks the measurement of the data that exists in only one region. Hold the guard only briefly.
+    pub fn exposure(&self) -> MutexGuard<'_, ExposureState> {
+        self.exposure.lock()
     }
 
     /// Returns the underlying chunk store, for reading and pinning.

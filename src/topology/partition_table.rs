@@ -181,6 +181,15 @@ impl PartitionTable {
         read(&self.lock(partition))
     }
 
+    /// Returns the number of changes that the replicas on this node have applied.
+    pub fn applied_changes(&self) -> u64 {
+        let none = VersionVector::new();
+        let counts = self
+            .ids()
+            .map(|partition| self.read(partition, |view| view.vector.changes_beyond(&none)));
+        counts.fold(0, u64::wrapping_add)
+    }
+
     /// Returns a partition's queue depths.
     pub fn queue(&self, partition: PartitionId) -> &Arc<PartitionQueue> {
         &self.queues[usize::from(partition.0)]

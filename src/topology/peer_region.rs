@@ -128,8 +128,7 @@ impl PeerRegion {
         self.shared.is_paused.load(Ordering::Acquire)
     }
 
-    /// Returns whether either side has paused the links. While they are paused, changes are not
-    /// relayed through a third region either, unless other changes depend on them.
+    /// Returns whether either side has paused the links. Changes then travel through a third region.
     pub fn is_paused_at_either_end(&self) -> bool {
         self.is_paused() || self.links.iter().any(|link| link.is_paused_by_peer())
     }

@@ -16,6 +16,7 @@ use crate::model::ids::ClusterName;
 use crate::ports::link::{CloseCode, LinkError};
 use crate::supervision::{Activity, Failure};
 
+use super::cap::Caps;
 use super::connection::QuicConnection;
 use super::permits::HandshakePermits;
 use super::reasons::link_error;
@@ -37,6 +38,7 @@ pub(super) struct Acceptor {
     pub(super) rejections: Arc<HandshakeRejections>,
     /// Limits the number of concurrent handshakes.
     pub(super) permits: Arc<HandshakePermits>,
+    pub(super) caps: Arc<Caps>,
 }
 
 impl Acceptor {
@@ -86,7 +88,7 @@ impl Acceptor {
     async fn complete(&self, incoming: Incoming) -> Result<(), LinkError> {
         let connecting = incoming.accept().map_err(|error| link_error(&error, None))?;
         let connection = connecting.await.map_err(|error| link_error(&error, None))?;
-        let connection = QuicConnection::new(connection, &self.trust)?;
+        let connection = QuicConnection::new(connection, &self.trust, &self.caps)?;
         confirm_cluster(&connection, self.cluster)?;
         let Ok(permit) = self.accepted.reserve().await else {
             return Err(LinkError::ClosedLocally {

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quinn::{IdleTimeout, TransportConfig, VarInt, congestion};
+use quinn::{IdleTimeout, TransportConfig, VarInt};
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 
 use crate::model::limits;
 
-use super::BindError;
 use super::certificates::{CertificateFiles, RELOAD_INTERVAL};
+use super::{BindError, congestion, send_buffer};
 
 /// Default interval between keep-alives, which detect unresponsive peers and keep NAT and firewall
 /// mappings open. At this rate their cost is negligible, and five must be lost before the link
@@ -96,15 +96,11 @@ impl QuicConfig {
             .max_concurrent_uni_streams(VarInt::from_u32(uni_streams))
             .stream_receive_window(window(limits::STREAM_WINDOW_BYTES))
             .receive_window(window(limits::CONNECTION_WINDOW_BYTES))
-            // Sent data is buffered until it is acknowledged, so the window matches the in-flight
-            // limit.
-            .send_window(limits::UNACKED_BYTES_MAX as u64)
+            .send_window(send_buffer::BACKGROUND_BYTES)
             .keep_alive_interval(Some(self.keep_alive_interval))
             .max_idle_timeout(Some(idle_timeout))
             .datagram_receive_buffer_size(None)
-            // CUBIC is well tested in quinn and is fair to TCP. quinn's BBR is experimental and
-            // implements version 1, which starves other flows when buffers are shallow.
-            .congestion_controller_factory(Arc::new(congestion::CubicConfig::default()));
+            .congestion_controller_factory(Arc::new(congestion::Factory));
         Arc::new(transport)
     }
 }

@@ -8,6 +8,7 @@ use rustls::pki_types::CertificateDer;
 
 use crate::ports::link::{CloseCode, Connection, LinkError, PeerIdentity, Stream, Traffic};
 
+use super::cap::{Cap, Caps};
 use super::certificates::identity_of;
 use super::link::Link;
 use super::stream::{QuicReceiver, QuicSender};
@@ -17,6 +18,7 @@ use super::trust::Trust;
 pub(super) struct QuicConnection {
     link: Arc<Link>,
     peer: PeerIdentity,
+    cap: Arc<Cap>,
 }
 
 impl QuicConnection {
@@ -26,7 +28,7 @@ impl QuicConnection {
     /// # Errors
     /// Closes the connection and fails if the certificate has no valid identity, is revoked or is
     /// no longer trusted.
-    pub(super) fn new(connection: quinn::Connection, trust: &Trust) -> Result<Self, LinkError> {
+    pub(super) fn new(connection: quinn::Connection, trust: &Trust, caps: &Caps) -> Result<Self, LinkError> {
         let chain = peer_certificates(&connection);
         let link = Arc::new(Link::new(connection));
         let verified = peer_identity(&chain).and_then(|peer| {
@@ -34,7 +36,11 @@ impl QuicConnection {
             Ok(peer)
         });
         match verified {
-            Ok(peer) => Ok(Self { link, peer }),
+            Ok(peer) => Ok(Self {
+                link,
+                cap: caps.of(peer.region),
+                peer,
+            }),
             Err(reason) => {
                 link.close(CloseCode::Rejected, &reason);
                 Err(LinkError::Handshake(reason))
@@ -49,7 +55,11 @@ impl QuicConnection {
 
     fn stream(&self, (send, receive): (quinn::SendStream, quinn::RecvStream)) -> Stream {
         Stream {
-            sender: Box::new(QuicSender::new(send, Arc::clone(&self.link))),
+            sender: Box::new(QuicSender::new(
+                send,
+                Arc::clone(&self.link),
+                Arc::clone(&self.cap),
+            )),
             receiver: Box::new(QuicReceiver::new(receive, Arc::clone(&self.link))),
         }
     }
@@ -84,6 +94,7 @@ impl Connection for QuicConnection {
         Traffic {
             sent_bytes: stats.udp_tx.bytes,
             received_bytes: stats.udp_rx.bytes,
+            lost_bytes: stats.path.lost_bytes,
         }
     }
 

@@ -12,6 +12,7 @@ use crate::model::limits;
 use crate::ports::link::{CloseCode, Connection, DialTarget, LinkError};
 
 use super::accept::confirm_cluster;
+use super::cap::Caps;
 use super::certificates::NodeName;
 use super::connection::QuicConnection;
 use super::permits::HandshakePermits;
@@ -30,6 +31,7 @@ pub(super) struct Dialer {
     /// Permits for incoming handshakes. Dialing a node reserves permits for handshakes from that
     /// node's IP addresses.
     pub(super) permits: Arc<HandshakePermits>,
+    pub(super) caps: Arc<Caps>,
 }
 
 impl Dialer {
@@ -105,7 +107,7 @@ impl Dialer {
         // unidirectional streams are needed.
         connection.accept_uni().await.map_err(|error| map_error(&error))?;
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
-        let connection = QuicConnection::new(connection, &self.trust)?;
+        let connection = QuicConnection::new(connection, &self.trust, &self.caps)?;
         confirm_cluster(&connection, self.cluster)?;
         confirm_target(&connection, target)?;
         Ok(Arc::new(connection))
@@ -113,8 +115,8 @@ impl Dialer {
 
     fn timeout_message(&self, address: SocketAddr) -> String {
         format!(
-            "no response from {address} within {:?}: check that the node is running and that its \
-             UDP port is open",
+            "no response from {address} within {:?}: check that the node is running, that its \
+             UDP port is open in every firewall, and that the path MTU is at least 1280 bytes",
             self.timeout
         )
     }

@@ -7,11 +7,13 @@ use quinn::{ConnectionError, VarInt};
 use crate::ports::link::{CloseCode, LinkError};
 
 use super::reasons::{link_error, truncate_reason};
+use super::send_buffer::SendBuffer;
 
 /// A QUIC connection and, if this node closed it, the reason. Streams share this handle so that
 /// they can close the connection on a protocol violation.
 pub(super) struct Link {
     pub(super) connection: quinn::Connection,
+    pub(super) send_buffer: SendBuffer,
     /// The reason this node closed the connection. Set by the first call to `close`.
     close_reason: OnceLock<String>,
 }
@@ -19,6 +21,7 @@ pub(super) struct Link {
 impl Link {
     pub(super) fn new(connection: quinn::Connection) -> Self {
         Self {
+            send_buffer: SendBuffer::new(connection.clone()),
             connection,
             close_reason: OnceLock::new(),
         }

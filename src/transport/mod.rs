@@ -10,12 +10,14 @@
 //!
 //! Frames are opaque to this module.
 
+pub mod cap;
 pub mod certificates;
 pub mod https;
 pub mod tls;
 
 mod accept;
 mod config;
+mod congestion;
 mod connection;
 mod dial;
 mod error;
@@ -24,6 +26,9 @@ mod permits;
 mod quic;
 pub(crate) mod reasons;
 mod rejections;
+mod reorder;
+mod send_buffer;
+mod socket;
 mod stream;
 mod trust;
 

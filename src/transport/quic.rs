@@ -10,19 +10,23 @@ use quinn::{Endpoint, EndpointConfig, VarInt};
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
 
+use crate::model::health::Condition;
+use crate::model::ids::RegionId;
 use crate::model::limits;
 use crate::ports::link::{
-    CloseCode, Connection, CredentialsFn, DialTarget, LinkError, Network, PeerIdentity,
+    BandwidthCaps, CloseCode, Connection, CredentialsFn, DialTarget, LinkError, Network, PeerIdentity,
 };
 use crate::supervision::{Spec, Supervisor};
 
 use super::accept::Acceptor;
+use super::cap::Caps;
 #[cfg(test)]
 use super::certificates::NodeCertificates;
 use super::connection::QuicConnection;
 use super::dial::Dialer;
 use super::permits::HandshakePermits;
 use super::rejections::HandshakeRejections;
+use super::socket::enlarge_buffers;
 use super::trust::Trust;
 use super::{BindError, HandshakeRejection, QuicConfig};
 
@@ -37,6 +41,7 @@ pub struct QuicNetwork {
     local_address: SocketAddr,
     accepted: Mutex<mpsc::Receiver<Arc<QuicConnection>>>,
     rejections: Arc<HandshakeRejections>,
+    buffer_warning: Option<Condition>,
     stopped: CancellationToken,
     supervisor: Supervisor,
 }
@@ -62,6 +67,7 @@ impl QuicNetwork {
         };
         let socket = UdpSocket::bind(config.listen).map_err(listen_error)?;
         let local_address = socket.local_addr().map_err(listen_error)?;
+        let buffer_warning = enlarge_buffers(&socket);
         let endpoint =
             Endpoint::new(EndpointConfig::default(), Some(server), socket, runtime).map_err(listen_error)?;
 
@@ -69,6 +75,7 @@ impl QuicNetwork {
         let (accepted_sender, accepted) = mpsc::channel(limits::ACCEPTED_CONNECTIONS_QUEUED_MAX);
         let rejections = Arc::new(HandshakeRejections::default());
         let permits = Arc::new(HandshakePermits::default());
+        let caps = Arc::new(Caps::default());
         let acceptor = Acceptor {
             cluster,
             timeout: config.dial_timeout,
@@ -76,6 +83,7 @@ impl QuicNetwork {
             accepted: accepted_sender,
             rejections: Arc::clone(&rejections),
             permits: Arc::clone(&permits),
+            caps: Arc::clone(&caps),
         };
         supervisor.spawn_task(
             Spec::new("acceptor").critical(),
@@ -90,10 +98,12 @@ impl QuicNetwork {
                 cluster,
                 timeout: config.dial_timeout,
                 permits,
+                caps,
             },
             local_address,
             accepted: Mutex::new(accepted),
             rejections,
+            buffer_warning,
             stopped: CancellationToken::new(),
             supervisor,
         })
@@ -179,6 +189,18 @@ impl Network for QuicNetwork {
             () = self.stopped.cancelled() => None,
             connection = accepted.recv() => connection.map(|connection| connection as Arc<dyn Connection>),
         }
+    }
+
+    fn capped_bytes(&self, region: RegionId) -> u64 {
+        self.dialer.caps.of(region).counted_bytes()
+    }
+
+    fn set_bandwidth_caps(&self, caps: &BandwidthCaps) {
+        self.dialer.caps.replace(caps);
+    }
+
+    fn host_limit(&self) -> Option<Condition> {
+        self.buffer_warning.clone()
     }
 
     async fn shutdown(&self) {

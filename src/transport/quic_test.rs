@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 
 use crate::model::limits;
-use crate::ports::link::{CloseCode, Connection, LinkError, Network};
+use crate::ports::link::{BandwidthCaps, CloseCode, Connection, LinkError, Network, Priority};
 use crate::ports::link_conformance::{self as conformance, target, within};
 use crate::supervision::Supervisor;
 
@@ -319,4 +320,49 @@ async fn acceptor_restart_keeps_queued_connections() {
     }
     acceptor.shutdown().await;
     assert!(root.registry().snapshot().is_empty());
+}
+
+#[tokio::test]
+async fn urgent_frame_overtakes_full_send_buffer() {
+    let pair = conformance::connected(&cluster()).await;
+    let (mut urgent, mut received) = conformance::stream(&pair).await;
+    let frame = Bytes::from(vec![0; limits::FRAME_BYTES_MAX]);
+    // This task never yields while it fills the buffer, so nothing is transmitted.
+    let mut streams = Vec::new();
+    for priority in [Priority::Background, Priority::Foreground] {
+        for frames in 0.. {
+            let mut stream = pair.dialed.open_stream().await.unwrap();
+            stream.sender.set_priority(priority);
+            let is_full = stream.sender.send(frame.clone()).now_or_never().is_none();
+            streams.push(stream);
+            if is_full {
+                assert!(frames > 0, "{priority:?}");
+                break;
+            }
+        }
+    }
+    let sent = urgent.sender.send(Bytes::from(vec![1; 100_000]));
+    assert_eq!(sent.now_or_never(), Some(Ok(())));
+    within(received.receiver.receive()).await.unwrap().unwrap();
+    assert!(pair.accepted.traffic().received_bytes < 500_000);
+}
+
+#[tokio::test]
+async fn cap_slices_frames_on_dialed_and_accepted_connections() {
+    let pair = conformance::connected(&cluster()).await;
+    let (dialed, accepted) = conformance::stream(&pair).await;
+    let frame: Bytes = (0..=250_u8).cycle().take(300_000).collect();
+    for (local, remote, mut sender, mut receiver) in [
+        (&pair.dialer, &pair.acceptor, dialed.sender, accepted.receiver),
+        (&pair.acceptor, &pair.dialer, accepted.sender, dialed.receiver),
+    ] {
+        let caps = BandwidthCaps::from([(remote.target.region, 10_000_u64.try_into().unwrap())]);
+        local.network.set_bandwidth_caps(&caps);
+        assert_eq!(sender.send(frame.clone()).now_or_never(), None);
+        local.network.set_bandwidth_caps(&BandwidthCaps::new());
+        // The next send completes the canceled frame.
+        within(sender.send(Bytes::new())).await.unwrap();
+        assert_eq!(within(receiver.receive()).await, Ok(Some(frame.clone())));
+        assert_eq!(within(receiver.receive()).await, Ok(Some(Bytes::new())));
+    }
 }

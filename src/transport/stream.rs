@@ -12,9 +12,11 @@ use bytes::{Buf, Bytes};
 use quinn::{ReadError, RecvStream, SendStream, WriteError};
 
 use crate::model::limits;
-use crate::ports::link::{CloseCode, FrameReceiver, FrameSender, LinkError};
+use crate::ports::link::{CloseCode, FrameReceiver, FrameSender, LinkError, Priority};
 
+use super::cap::Cap;
 use super::link::Link;
+use super::reorder::Reorder;
 
 /// Size of the length prefix.
 pub(super) const HEADER_BYTES: usize = 4;
@@ -30,25 +32,46 @@ const GROWTH_FACTOR: usize = 16;
 pub(super) struct QuicSender {
     stream: SendStream,
     link: Arc<Link>,
+    cap: Arc<Cap>,
+    priority: Priority,
     /// Header and payload of the frame being sent; empty between frames.
     unsent: [Bytes; 2],
+    /// Bytes taken from `unsent` that have passed the cap but are not yet written.
+    admitted: [Bytes; 2],
 }
 
 impl QuicSender {
-    pub(super) fn new(stream: SendStream, link: Arc<Link>) -> Self {
+    pub(super) fn new(stream: SendStream, link: Arc<Link>, cap: Arc<Cap>) -> Self {
         Self {
             stream,
             link,
+            cap,
+            priority: Priority::Normal,
             unsent: [Bytes::new(), Bytes::new()],
+            admitted: [Bytes::new(), Bytes::new()],
         }
     }
 
     /// Passes the current frame to QUIC without copying it.
     async fn flush(&mut self) -> Result<(), LinkError> {
-        while self.unsent.iter().any(|part| !part.is_empty()) {
+        loop {
+            self.write_admitted().await?;
+            let [header, payload] = &mut self.unsent;
+            if header.is_empty() && payload.is_empty() {
+                return Ok(());
+            }
+            let bytes = self.cap.admit(self.priority, payload.len()).await;
+            self.admitted = [std::mem::take(header), payload.split_to(bytes)];
+        }
+    }
+
+    async fn write_admitted(&mut self) -> Result<(), LinkError> {
+        while self.admitted.iter().any(|part| !part.is_empty()) {
             // The chunks are advanced in place, so cancellation leaves exactly the unsent bytes.
-            self.stream
-                .write_chunks(&mut self.unsent)
+            let write = self.stream.write_chunks(&mut self.admitted);
+            self.link
+                .send_buffer
+                .write(self.priority, write)
                 .await
                 .map_err(|error| match error {
                     WriteError::ConnectionLost(error) => self.link.error(&error),
@@ -78,12 +101,21 @@ impl FrameSender for QuicSender {
         self.unsent = [Bytes::copy_from_slice(&length.to_le_bytes()), frame];
         self.flush().await
     }
+
+    fn set_priority(&mut self, priority: Priority) {
+        self.priority = priority;
+        // quinn's default is zero. The call fails only on a closed stream, which `send` reports.
+        let _ = self
+            .stream
+            .set_priority(priority as i32 - Priority::Normal as i32);
+    }
 }
 
 /// Receives frames from a stream. Dropping it signals the peer to stop sending.
 pub(super) struct QuicReceiver {
     stream: RecvStream,
     link: Arc<Link>,
+    reorder: Reorder,
     /// Bytes read from the stream but not yet added to a frame.
     buffered: Bytes,
     /// The partially assembled frame, including its header.
@@ -95,6 +127,7 @@ impl QuicReceiver {
         Self {
             stream,
             link,
+            reorder: Reorder::default(),
             buffered: Bytes::new(),
             frame: Vec::new(),
         }
@@ -159,8 +192,18 @@ impl FrameReceiver for QuicReceiver {
             if let Some(frame) = self.assemble()? {
                 return Ok(Some(frame));
             }
-            match self.stream.read_chunk(READ_BYTES_MAX, true).await {
-                Ok(Some(chunk)) => self.buffered = chunk.bytes,
+            if let Some(run) = self.reorder.pop() {
+                self.buffered = run;
+                continue;
+            }
+            match self.stream.read_chunk(READ_BYTES_MAX, false).await {
+                Ok(Some(chunk)) => {
+                    let pushed = self.reorder.push(chunk.offset, chunk.bytes);
+                    self.buffered = pushed.map_err(|error| {
+                        self.link.close(CloseCode::ProtocolViolation, &error.to_string());
+                        LinkError::Failed(error.to_string())
+                    })?;
+                }
                 Ok(None) if self.frame.is_empty() => return Ok(None),
                 Ok(None) => {
                     let reason = format!(

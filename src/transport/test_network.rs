@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 
-use crate::model::ids::NodeId;
-use crate::ports::link::{Connection, DialTarget, LinkError, Network};
+use crate::model::ids::{NodeId, RegionId};
+use crate::ports::link::{BandwidthCaps, Connection, DialTarget, LinkError, Network};
 use crate::ports::link_conformance::{Harness, TestNode, within};
 use crate::supervision::Supervisor;
 
@@ -47,6 +47,14 @@ impl Network for ResolvingNetwork {
 
     async fn accept(&self) -> Option<Arc<dyn Connection>> {
         self.quic.accept().await
+    }
+
+    fn capped_bytes(&self, region: RegionId) -> u64 {
+        self.quic.capped_bytes(region)
+    }
+
+    fn set_bandwidth_caps(&self, caps: &BandwidthCaps) {
+        self.quic.set_bandwidth_caps(caps);
     }
 
     async fn shutdown(&self) {

@@ -397,6 +397,10 @@ pub enum Message {
     Level(LevelState),
     /// Response to `Level`.
     LevelReport(LevelReport),
+    /// On a stream that the accepting node opens, requests another connection from the dialing node.
+    /// As the first message of that connection, swaps the roles of the two nodes. Sent only to a peer
+    /// that supports feature level 3.
+    Callback,
 }
 
 impl Message {

@@ -38,6 +38,8 @@ use crate::wire::packs::PackRequest;
 
 const REQUEST_FORMAT: u8 = 1;
 const RESPONSE_FORMAT: u8 = 1;
+/// Variant index of [`PeerRequest::Chunks`].
+const CHUNKS_TAG: u8 = 3;
 const REQUEST: &str = "a peer request";
 
 /// A request from one node to another.
@@ -83,6 +85,14 @@ pub enum PeerRequest {
     /// Like [`Self::Execute`], but the response is followed by the read's footprint. Used at feature
     /// level 3.
     Read(Box<Request>),
+    /// Returns the exposure of the node, or of its region if the sender is in another region. Used at
+    /// feature level 3.
+    Exposure,
+    /// Makes the receiver fetch the chunks of a `global_quorum` write from the sender's region, and
+    /// waits until they are stored and referenced. Used at feature level 3.
+    Replicate(Vec<ChunkId>),
+    /// Returns the node's recent traffic on each capped link. Used at feature level 3.
+    LinkUsage,
 }
 
 /// A request to the leader of some partitions. The response is a `Result` with a [`Frontier`].
@@ -127,6 +137,27 @@ pub enum ChunkRequest {
     InUse(Vec<ChunkId>),
     /// Reports which of the listed chunks the node's rows reference.
     Referenced(Vec<ChunkId>),
+    /// Like [`Self::Get`], but returns each chunk's length and its bytes, which are compressed if they
+    /// are shorter. Used between regions, at feature level 3.
+    Pull(Vec<ChunkId>),
+    /// Like [`Self::Pull`], but a client is waiting for the chunks.
+    Read(Vec<ChunkId>),
+}
+
+impl ChunkRequest {
+    /// Decodes an encoded [`PeerRequest`] if it is a chunk request that is short enough to be a
+    /// download. Costs almost nothing for other requests.
+    #[must_use]
+    pub fn peek(bytes: &[u8]) -> Option<Self> {
+        let is_short = bytes.len() <= (limits::CHUNK_PAGE_MAX + 1) * ChunkId::BYTES;
+        if !is_short || !bytes.starts_with(&[REQUEST_FORMAT, CHUNKS_TAG]) {
+            return None;
+        }
+        match PeerRequest::decode(bytes) {
+            Ok(PeerRequest::Chunks(request)) => Some(request),
+            _ => None,
+        }
+    }
 }
 
 impl PeerRequest {
@@ -149,7 +180,7 @@ impl PeerRequest {
             {
                 reject("it exceeds a limit on packs")?;
             }
-            Self::Durability(DurabilityRequest::Referrers(chunks))
+            Self::Durability(DurabilityRequest::Referrers(chunks)) | Self::Replicate(chunks)
                 if chunks.len() > limits::CHUNK_PAGE_MAX =>
             {
                 reject(format!("it lists {} chunks", chunks.len()))?;
@@ -158,9 +189,12 @@ impl PeerRequest {
             | Self::Durability(_)
             | Self::Log(..)
             | Self::LogEnds
+            | Self::LinkUsage
             | Self::Barrier(_)
             | Self::Relay(_)
+            | Self::Replicate(_)
             | Self::Rollback
+            | Self::Exposure
             | Self::Departure(_)
             | Self::Status
             | Self::Digest
@@ -208,6 +242,8 @@ fn check_metadata_request(request: &Request) -> Result<(), DecodeError> {
 fn check_chunks(request: &ChunkRequest) -> Result<(), DecodeError> {
     match request {
         ChunkRequest::Get(chunks)
+        | ChunkRequest::Pull(chunks)
+        | ChunkRequest::Read(chunks)
         | ChunkRequest::Has(chunks)
         | ChunkRequest::Missing(chunks)
         | ChunkRequest::InUse(chunks)

@@ -103,7 +103,7 @@ async fn objects_replicate_and_survive_region_crash() {
     cluster.stop_and_verify().await;
 }
 
-/// The chunks are fetched concurrently, so each transfer takes longer than the chunk stall timeout.
+/// The data is incompressible and fills three transfer windows.
 #[tokio::test(flavor = "multi_thread")]
 async fn objects_replicate_over_low_bandwidth_link() {
     let cluster = prepare("[[link]]\nbetween = [\"us-east\", \"eu-west\"]\nbandwidth_mbit = 4\n").await;
@@ -113,7 +113,12 @@ async fn objects_replicate_over_low_bandwidth_link() {
     let dir = cluster.dir().join("sent");
     std::fs::create_dir(&dir).unwrap();
     for number in 0..12 {
-        std::fs::write(dir.join(number.to_string()), vec![number; 1024 * 1024]).unwrap();
+        let mut data = vec![0_u8; 512 * 1024];
+        blake3::Hasher::new()
+            .update(&[number])
+            .finalize_xof()
+            .fill(&mut data);
+        std::fs::write(dir.join(number.to_string()), data).unwrap();
     }
     let put = [
         "object",

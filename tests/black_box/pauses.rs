@@ -100,18 +100,16 @@ async fn link_survives_rapid_pause_and_resume() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_are_not_relayed_around_paused_link() {
+async fn writes_are_relayed_around_paused_link() {
     let cluster = Cluster::start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     us.pause("ap-south").await;
     ap.wait_for_link("us-east", "paused").await;
     us.put("k", "from us").await;
-    cluster.converged_among(&[0, 1]).await;
-    // After two heartbeats from eu-west, ap-south has learned of the write but must not fetch it.
-    eu.wait_for_idle("us-east").await;
-    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
-    assert_eq!(ap.get("k").await, None);
-    us.resume("ap-south").await;
-    cluster.converged().await;
+    ap.put("other", "from ap").await;
+    cluster.converged_among(&[0, 1, 2]).await;
+    for region in [us, eu] {
+        assert_eq!(region.get("other").await.unwrap(), b"from ap");
+    }
     assert_eq!(ap.get("k").await.unwrap(), b"from us");
 }

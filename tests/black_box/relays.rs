@@ -89,7 +89,7 @@ async fn writes_of_failed_region_are_relayed() {
 async fn dependency_on_paused_region_is_fetched_from_sender() {
     let cluster = Cluster::start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
-    // The receiver pauses the link, so it fetches commits from us-east only as dependencies.
+    // Until us-east counts as unreachable, its commits are fetched only as dependencies.
     ap.pause("us-east").await;
     us.wait_for_link("ap-south", "paused").await;
     us.put("k", "from us").await;

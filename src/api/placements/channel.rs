@@ -18,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 use crate::admission::Admission;
 use crate::admission::pools::{Permit, Queue};
 use crate::auth::relay::StreamCipher;
-use crate::model::limits::{PROXY_LARGE_WINDOW_BYTES, PROXY_WINDOW_BYTES};
-use crate::ports::link::{FrameReceiver, FrameSender, Stream};
+use crate::model::limits::{PROXY_LARGE_WINDOW_BYTES, PROXY_WINDOW_BYTES, PROXY_WINDOW_STEP_BYTES};
+use crate::ports::link::{FrameReceiver, FrameSender, Priority, Stream};
 use crate::wire::codec;
 use crate::wire::relay::{ProxiedResponse, ProxyFrame};
 
@@ -94,8 +94,8 @@ pub(super) fn open(
         outgoing: outgoing.clone(),
         frames,
         ungranted: send_credit,
-        may_grow: true,
-        large_window: None,
+        growth_max: PROXY_LARGE_WINDOW_BYTES,
+        window_steps: Vec::new(),
     };
     (outgoing, incoming)
 }
@@ -108,9 +108,18 @@ fn context(is_from_member: bool, sequence: u64) -> [u8; 8] {
 impl Shared {
     async fn write(&self, mut sender: Box<dyn FrameSender>, mut unsent: mpsc::Receiver<ProxyFrame>) {
         let mut sequence = 0;
+        let mut sent_bytes = 0;
         while let Some(frame) = unsent.recv().await {
             let context = context(self.side == Side::Member, sequence);
             let sealed = self.cipher.get().seal(&context, codec::encode(&frame));
+            if let ProxyFrame::Data(data) = &frame
+                && sent_bytes <= PROXY_WINDOW_BYTES
+            {
+                sent_bytes += data.len();
+                if sent_bytes > PROXY_WINDOW_BYTES {
+                    sender.set_priority(Priority::Foreground);
+                }
+            }
             // A peer that has stopped reading may still have sent a complete response.
             let _ = sender.send(sealed.into()).await;
             sequence += 1;
@@ -191,9 +200,9 @@ pub(super) struct Incoming {
     frames: mpsc::UnboundedReceiver<ProxyFrame>,
     /// Free space in the window that has not been granted to the peer.
     ungranted: usize,
-    /// False for a change feed, which would occupy a large window indefinitely.
-    may_grow: bool,
-    large_window: Option<Permit>,
+    /// Bytes by which the window may grow. Zero for a change feed, which would never release them.
+    growth_max: usize,
+    window_steps: Vec<Permit>,
 }
 
 impl Incoming {
@@ -202,21 +211,32 @@ impl Incoming {
         let ProxyFrame::Response(head) = self.frames.recv().await? else {
             return None;
         };
-        self.may_grow = !head.is_open_ended;
+        if head.is_open_ended {
+            self.growth_max = 0;
+        }
         Some(head)
+    }
+
+    /// Tries to enlarge the window, and returns the additional credit.
+    fn grow(&mut self) -> usize {
+        if self.window_steps.len() * PROXY_WINDOW_STEP_BYTES >= self.growth_max {
+            return 0;
+        }
+        let admission = &self.outgoing.shared.permits.admission;
+        let step = if self.window_steps.is_empty() {
+            admission.try_acquire(Queue::ProxyWindows)
+        } else {
+            admission.try_acquire_spare(Queue::ProxyWindows)
+        };
+        let Some(step) = step else { return 0 };
+        self.window_steps.push(step);
+        PROXY_WINDOW_STEP_BYTES
     }
 
     async fn next(&mut self) -> io::Result<Option<Bytes>> {
         if self.ungranted >= PROXY_WINDOW_BYTES / 2 {
-            let (shared, mut credit) = (&self.outgoing.shared, std::mem::take(&mut self.ungranted));
-            if self.may_grow && self.large_window.is_none() {
-                self.large_window = shared.permits.admission.try_acquire(Queue::ProxyWindows);
-                credit += self
-                    .large_window
-                    .as_ref()
-                    .map_or(0, |_| PROXY_LARGE_WINDOW_BYTES - PROXY_WINDOW_BYTES);
-            }
-            shared.granted.fetch_add(credit, Ordering::AcqRel);
+            let credit = std::mem::take(&mut self.ungranted) + self.grow();
+            self.outgoing.shared.granted.fetch_add(credit, Ordering::AcqRel);
             self.outgoing.send(ProxyFrame::Credit(credit as u32)).await;
         }
         match self.frames.recv().await {
@@ -230,7 +250,10 @@ impl Incoming {
     }
 
     /// Returns a body that fails unless the peer ends it explicitly.
-    pub(super) fn into_body(self, length: Option<u64>) -> Body {
+    pub(super) fn into_body(mut self, length: Option<u64>) -> Body {
+        if let Some(bytes) = length.and_then(|length| usize::try_from(length).ok()) {
+            self.growth_max = self.growth_max.min(bytes.saturating_sub(PROXY_WINDOW_BYTES));
+        }
         let pieces = futures_util::stream::try_unfold(self, |mut incoming| async move {
             let piece = incoming.next().await?;
             io::Result::Ok(piece.map(|piece| (piece, incoming)))

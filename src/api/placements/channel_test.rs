@@ -76,3 +76,11 @@ async fn truncated_or_manipulated_bodies_fail() {
         );
     }
 }
+
+#[tokio::test]
+async fn window_grows_in_steps_up_to_its_limit() {
+    let (near, _far) = memory_stream();
+    let mut incoming = end(near, Side::Proxy).1;
+    let growth: usize = (0..10).map(|_| incoming.grow()).sum();
+    assert_eq!(growth, PROXY_LARGE_WINDOW_BYTES);
+}

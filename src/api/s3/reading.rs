@@ -18,8 +18,10 @@ use crate::api::s3::rewriting::EXPIRES_PARAMETER;
 use crate::api::s3::storage_class;
 use crate::api::s3::versions::{require_present, visible_version_id};
 use crate::api::s3::{checksums, conditions, guard, lifecycle, lock, tags};
+use crate::coordinator::exposure;
 use crate::model::ids::Key;
 use crate::model::object::{CONTENT_TYPE_DEFAULT, ObjectVersion};
+use crate::model::partitioning::partition_of;
 use crate::model::results::ObjectView;
 
 /// A resolved read: the object version, byte range and response headers.
@@ -116,6 +118,7 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Er
         headers.insert("x-amz-mp-parts-count", version.part_sizes.len().into());
     }
     storage_class::add_headers(call, version, &mut headers);
+    add_replication_status(call, (&bucket, &key), &view, &mut headers).await;
     lock::add_headers(call, (&bucket, &key), &view, &mut headers);
     if !view.tags.is_empty() && tags::check_readable(call, (&bucket, &key), &view, id.is_some()).is_ok() {
         headers.insert("x-amz-tagging-count", view.tags.len().into());
@@ -129,6 +132,28 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Er
         range,
         headers,
     })
+}
+
+/// Adds `x-amz-replication-status`, unless only one region stores the bucket.
+async fn add_replication_status(
+    call: &Call,
+    (bucket, key): (&OpenBucket, &Key),
+    view: &ObjectView,
+    headers: &mut HeaderMap,
+) {
+    let replicator = &call.api.objects.records.replicator;
+    if replicator.peers.is_empty() {
+        return;
+    }
+    let partition = partition_of(&bucket.name, key, replicator.identity.partitions);
+    let status = if !exposure::is_replicated(replicator, partition, view.written).await {
+        "PENDING"
+    } else if view.written.region == replicator.identity.region {
+        "COMPLETED"
+    } else {
+        "REPLICA"
+    };
+    headers.insert("x-amz-replication-status", HeaderValue::from_static(status));
 }
 
 /// Adds the object or part checksum if the client requested it. Arbitrary ranges have no checksum.

@@ -12,6 +12,7 @@ use crate::api::v1::cluster::configuration::Configuration;
 use crate::api::v1::cluster::digest::Digest;
 use crate::api::v1::cluster::durability::{RegionDurability, SafetyVerdict};
 use crate::api::v1::cluster::encryption::NodeEncryption;
+use crate::api::v1::cluster::exposure::Exposure;
 use crate::api::v1::cluster::keys::AccessKeys;
 use crate::api::v1::cluster::missing_objects::MissingObjectPage;
 use crate::api::v1::cluster::nodes::Nodes;
@@ -45,6 +46,7 @@ pub(crate) struct NodeStatus {
     pub(crate) missing_chunks: u64,
     #[serde(default)]
     pub(crate) missing_bytes: u64,
+    pub(crate) exposure: Option<Exposure>,
     #[serde(default)]
     pub(crate) purge: PurgeStatus,
     #[serde(default)]
@@ -96,6 +98,8 @@ pub(crate) struct PeerStatus {
     /// The hubs on the route to the peer, nearest first.
     #[serde(default)]
     pub(crate) via: Vec<String>,
+    /// The bandwidth cap of each direction, in Mbit/s.
+    pub(crate) cap_mbit: Option<u32>,
     pub(crate) rtt_ms: Option<f64>,
     /// Replication lag behind the peer; 0 when idle and caught up.
     pub(crate) lag_ms: Option<f64>,
@@ -427,6 +431,20 @@ impl Client {
             .segment(action)?;
         let operation = || format!("{action} the link to {region}");
         self.send(Request::new(Method::POST, path), &operation).await?;
+        Ok(())
+    }
+
+    /// Sets or removes the bandwidth cap of the link to `region`.
+    pub(crate) async fn cap_link(&self, region: RegionId, mbit: Option<u32>) -> Result<(), ClientError> {
+        let path = RequestPath::new("/v1/cluster/links")
+            .segment(region.as_str())?
+            .segment("cap")?;
+        let request = match mbit {
+            Some(mbit) => Request::new(Method::POST, path.query("mbit", &mbit.to_string())),
+            None => Request::new(Method::DELETE, path),
+        };
+        let operation = || format!("change the cap of the link to {region}");
+        self.send(request, &operation).await?;
         Ok(())
     }
 

@@ -15,7 +15,7 @@ use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
 use crate::cli::error::{CliError, Outcome};
 use crate::cli::survey::{self, SurveyResult, SurveyTarget};
-use crate::cli::text;
+use crate::cli::{exposure, text};
 use compare::{Comparison, Verdict, compare};
 
 /// Interval between polls with `--wait`.
@@ -40,7 +40,7 @@ Exits with 0 only if all regions responded and are equal, and with 1 otherwise. 
 pub(crate) struct DigestArgs {
     #[command(flatten)]
     survey: SurveyArgs,
-    /// Poll until the regions are equal, for at most this many seconds
+    /// Poll until the regions are equal and have all object data, for at most this many seconds
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     wait: Option<u64>,
 }
@@ -63,6 +63,9 @@ pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<Outco
         let mut report = Report::fetch(&nodes, selected.is_some_and(|name| !name.is_global())).await;
         if selected.is_none() {
             report.add_placements(&nodes).await;
+        }
+        if deadline.is_some() && report.json["equal"] == true {
+            report.add_object_data(&nodes).await;
         }
         let is_equal = report.json["equal"] == true;
         if is_equal || deadline.is_none_or(|deadline| tokio::time::Instant::now() >= deadline) {
@@ -92,6 +95,44 @@ impl Report {
             lines: describe(&survey, &comparison),
             json: as_json(&survey, &comparison),
         }
+    }
+
+    /// Withdraws the verdict unless every region has the data of its objects. Digests cover only the
+    /// metadata.
+    async fn add_object_data(&mut self, nodes: &[SurveyTarget]) {
+        let fetch = async |client: &Client, region: Option<&str>| client.status(region).await;
+        let mut waiting: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        let mut complete = Vec::new();
+        for SurveyResult { endpoint, result, .. } in survey::query_all(nodes, fetch).await {
+            let Ok((_, status)) = result else {
+                waiting.entry(endpoint.name()).or_default();
+                continue;
+            };
+            match &status.exposure {
+                Some(measured) if !measured.is_current || measured.incoming.bytes > 0 => {
+                    waiting.insert(status.region.clone(), exposure::lines(&status.region, measured));
+                }
+                // Below feature level 3, only the node's own backlog is available.
+                None if status.missing_chunks > 0 => {
+                    waiting.insert(status.region, Vec::new());
+                }
+                _ => complete.push(status.region),
+            }
+        }
+        waiting.retain(|region, _| !complete.contains(region));
+        if waiting.is_empty() {
+            return;
+        }
+        let regions: Vec<String> = waiting.keys().cloned().collect();
+        self.lines
+            .retain(|line| line != "equal" && line != "\noverall: equal");
+        self.lines.push(format!(
+            "NOT complete: the metadata is equal, but object data is not confirmed in {}",
+            text::escape(&regions.join(", "))
+        ));
+        self.lines.extend(waiting.into_values().flatten());
+        self.json["equal"] = Value::Bool(false);
+        self.json["awaiting_object_data"] = json!(regions);
     }
 
     /// Compares each placement among its regions, and includes the results in the verdict.

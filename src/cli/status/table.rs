@@ -1,10 +1,12 @@
 //! Renders the main table of `atoll status`. Performs no I/O other than reading the terminal width.
 
+use std::collections::BTreeMap;
+
 use comfy_table::{Cell, Color, ContentArrangement, Row, Table};
 
 use super::NodeReport;
 use crate::cli::client::cluster::{NodeStatus, PeerStatus};
-use crate::cli::text;
+use crate::cli::{exposure, text};
 
 const HEADER: [&str; 10] = [
     "region",
@@ -53,6 +55,7 @@ fn render_for(reports: &[NodeReport], inline_errors: bool) -> String {
     let below_table = reports.iter().filter(|_| !inline_errors);
     for line in below_table
         .flat_map(errors)
+        .chain(exposure_lines(reports))
         .chain(reports.iter().filter_map(missing_chunks_line))
         .chain(reports.iter().flat_map(placement_lines))
     {
@@ -60,6 +63,17 @@ fn render_for(reports: &[NodeReport], inline_errors: bool) -> String {
         text.push_str(&line);
     }
     text
+}
+
+/// Describes the exposure once per region, because every node reports the region's total.
+fn exposure_lines(reports: &[NodeReport]) -> Vec<String> {
+    let mut by_region = BTreeMap::new();
+    for (_, status) in reports.iter().filter_map(|report| report.result.as_ref().ok()) {
+        if let Some(measured) = &status.exposure {
+            by_region.insert(&status.region, exposure::lines(&status.region, measured));
+        }
+    }
+    by_region.into_values().flatten().collect()
 }
 
 /// Describes the state of each placement on a node.
@@ -163,6 +177,9 @@ fn peer_cells(peer: &PeerStatus) -> Vec<Cell> {
         Some(state) if state != "healthy" && peer.link == "up" => format!("{} ({state})", peer.region),
         _ => peer.region.clone(),
     };
+    if let Some(mbit) = peer.cap_mbit {
+        name = format!("{name} (cap {mbit} Mbit/s)");
+    }
     if !peer.via.is_empty() {
         name = format!("{name} via {}", peer.via.join(", "));
     }

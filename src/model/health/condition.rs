@@ -21,6 +21,7 @@ pub enum Subject {
     Disks,
     /// Access keys, KMS keys and policies.
     Access,
+    Network,
 }
 
 /// The urgency of a [`Condition`]. No severity fails a probe. Only append variants.

@@ -66,9 +66,9 @@ pub const UNACKED_CHANGES_MAX: u64 = 65_536;
 /// 250 ms.
 pub const UNACKED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Receive window of a connection, across all its streams. Fits all unacknowledged data plus one
-/// frame, so control frames get through even when the replication streams are full.
-pub const CONNECTION_WINDOW_BYTES: usize = UNACKED_BYTES_MAX + FRAME_BYTES_MAX;
+/// Receive window of a connection, across all its streams. Exceeds the peer's send buffer by more
+/// than one stalled stream, so control frames get through even when the bulk streams are full.
+pub const CONNECTION_WINDOW_BYTES: usize = 2 * UNACKED_BYTES_MAX;
 /// Receive window of one stream. Half of [`UNACKED_BYTES_MAX`], so one stalled replication stream
 /// cannot starve the others. Allows a single stream 1 Gbit/s over a 250 ms round trip.
 pub const STREAM_WINDOW_BYTES: usize = UNACKED_BYTES_MAX / 2;
@@ -80,10 +80,12 @@ pub const FORWARDED_REQUESTS_MAX: usize = 2048;
 pub const PROXIED_REQUESTS_MAX: usize = FORWARDED_REQUESTS_MAX / 2;
 /// Initial receive window of a proxied body. All these windows together take 256 MiB.
 pub const PROXY_WINDOW_BYTES: usize = 256 * 1024;
-/// Receive window of a large proxied body. Allows 50 MiB/s over a round trip of 80 ms.
-pub const PROXY_LARGE_WINDOW_BYTES: usize = 4 * 1024 * 1024;
-/// Maximum number of large windows on a node, which together take 128 MiB.
-pub const PROXY_LARGE_WINDOWS_MAX: usize = 32;
+/// Amount by which the receive window of a large proxied body grows.
+pub const PROXY_WINDOW_STEP_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum growth of that window: four times the data in flight at 300 Mbit/s and 100 ms.
+pub const PROXY_LARGE_WINDOW_BYTES: usize = 4 * PROXY_WINDOW_STEP_BYTES;
+/// Maximum number of window steps on a node, which together take 256 MiB.
+pub const PROXY_WINDOW_STEPS_MAX: usize = 64;
 /// Maximum number of listings that may concurrently query the Raft read index of every partition.
 /// Each listing occupies one RPC call slot per partition for a round trip, and competes with Raft
 /// traffic for those slots.
@@ -112,6 +114,8 @@ pub const CLOSE_REASON_BYTES_MAX: usize = 200;
 /// Number of recent rejected handshakes retained for the node's status.
 pub const RECENT_REJECTIONS_MAX: usize = 32;
 
+/// Size above which a partition's commits in flight count as bulk data. Takes 5 ms at 100 Mbit/s.
+pub const BULK_BYTES_MIN: usize = 64 * 1024;
 /// One partition may use at most `1 / UNACKED_SHARES` of the limit on unacknowledged data sent to a
 /// peer. A stalled partition therefore cannot block the others.
 pub const UNACKED_SHARES: usize = 4;
@@ -157,10 +161,14 @@ pub const FETCH_CHANGES_MAX: u64 = HELD_COMMITS_MAX as u64 / 2;
 /// Maximum backoff between a partition's fetches when they return nothing.
 pub const FETCH_BACKOFF_MS_MAX: u64 = 10_000;
 
-/// Maximum number of partitions that a node resyncs concurrently: one is merged while another
-/// downloads. More would take CPU time from nearby clients and pin more storage snapshots at the
-/// source.
-pub const RESYNCS_MAX: usize = 2;
+/// Maximum number of partitions that a node resyncs concurrently. Keeps the link busy during requests
+/// and merges. More would need more staging space, and pin more storage snapshots at the source.
+pub const RESYNCS_MAX: usize = 6;
+/// Maximum number of those partitions that are merged at once, which leaves CPU time for clients.
+pub const RESYNC_MERGES_MAX: usize = 2;
+/// Maximum unacknowledged chunks of a row transfer: three times the data in flight at 300 Mbit/s and
+/// 100 ms. All transfers together must leave room in [`CONNECTION_WINDOW_BYTES`].
+pub const RESYNC_WINDOW_CHUNKS: usize = 12;
 /// Granularity, in changes, at which the lag of resync sources is compared. The nearest region wins
 /// a tie. Log shipping quickly delivers the remaining changes.
 pub const RESYNC_SOURCE_LAG_CHANGES_MAX: u64 = 10_000;

@@ -122,8 +122,8 @@ pub const READ_CHUNKS_MAX: usize = RESPONSE_BYTES_MAX / CHUNK_BYTES_MAX;
 /// buffers. Mostly benefits small objects.
 pub const OPENED_CHUNKS_MAX: usize = READ_CHUNKS_MAX / 4;
 /// Chunk buffers for downloads that must first fetch the chunk from another node. These use a
-/// separate pool because fetching can be slow.
-pub const FETCHED_CHUNKS_MAX: usize = READ_CHUNKS_MAX / 4;
+/// separate pool because fetching can be slow. Half of a tenant's share covers a full transfer window.
+pub const FETCHED_CHUNKS_MAX: usize = READ_CHUNKS_MAX;
 /// Number of chunks of one object read concurrently. The next chunk is read while the current chunk
 /// is sent.
 pub const READ_AHEAD_CHUNKS: usize = 2;
@@ -132,16 +132,14 @@ pub const CHUNK_TIMEOUT_MS: u64 = 10_000;
 /// Maximum number of missing chunks that a node tracks, using 8 MiB. The node scans for the rest
 /// once these have been fetched or found to be unavailable.
 pub const MISSING_CHUNKS_MAX: usize = 64 * 1024;
-/// Maximum number of missing chunks that a node downloads before it checks for newly referenced
-/// chunks. A batch of this size takes a few seconds over a slow link.
+/// Maximum number of missing chunks whose search for a source starts in one step.
 pub const PULLED_CHUNKS_MAX: usize = 256;
-/// Maximum number of chunks requested from another node in one request. Small chunks all arrive in
-/// one response, so a region can keep up with a distant region that writes thousands of chunks per
-/// second.
-pub const PULL_CHUNKS_MAX: usize = 16;
-/// Maximum number of concurrent chunk downloads from other nodes. Together they keep 16 MiB in
-/// flight, which saturates a 1 Gbit/s link with a 100 ms round trip.
-pub const PULLS_MAX: usize = 16;
+/// Maximum number of chunks requested from another node in one request. This many of the smallest
+/// objects fill a response.
+pub const PULL_CHUNKS_MAX: usize = CHUNK_BYTES_MAX / OBJECT_INLINE_BYTES_MAX;
+/// Number of background chunk requests that all sources share, at about 1 MiB each. Covers the full
+/// windows of four sources.
+pub const PULLS_MAX: usize = 128;
 
 /// Maximum size of a shard, which travels in one request. A 6+3 pack then holds 24 MiB.
 pub const SHARD_BYTES_MAX: usize = 4 * 1024 * 1024;

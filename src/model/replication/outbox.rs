@@ -70,6 +70,17 @@ impl Load {
     }
 }
 
+/// Determines the lane of a partition, and its precedence in the bulk lane (decision 0110).
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub enum Backlog {
+    /// The partition uses its regular lane.
+    #[default]
+    None,
+    Bulk,
+    /// A request is waiting for a commit at the end of the backlog.
+    Awaited,
+}
+
 /// Shipping state of one partition.
 #[derive(Debug, Default)]
 struct PartitionOutbox {
@@ -79,6 +90,7 @@ struct PartitionOutbox {
     in_flight: VecDeque<InFlight>,
     load: Load,
     hold: Option<Hold>,
+    backlog: Backlog,
     /// Whether the partition is not shipped over this link, because this node or the peer does not
     /// lead it.
     is_unrouted: bool,
@@ -302,6 +314,49 @@ impl Outbox {
         self.load.is_under(1)
     }
 
+    /// Returns whether the bulk lane may send. It leaves half of the capacity to the other lanes.
+    #[must_use]
+    pub fn has_bulk_capacity(&self) -> bool {
+        self.load.is_under(2)
+    }
+
+    #[must_use]
+    pub fn backlog(&self, partition: PartitionId) -> Backlog {
+        self.share(partition).backlog
+    }
+
+    /// Moves a partition to the bulk lane if its regular lane may not carry `bytes` more. Returns
+    /// whether the partition has moved.
+    pub fn divert(&mut self, partition: PartitionId, bytes: usize) -> bool {
+        let share = &mut self.shares[usize::from(partition.0)];
+        let is_diverted = share.backlog == Backlog::None && share.load.bytes + bytes > limits::BULK_BYTES_MIN;
+        if is_diverted {
+            share.backlog = Backlog::Bulk;
+        }
+        is_diverted
+    }
+
+    /// Gives a partition's backlog precedence until it has been sent.
+    pub fn expedite(&mut self, partition: PartitionId) {
+        let share = &mut self.shares[usize::from(partition.0)];
+        if share.backlog == Backlog::Bulk {
+            share.backlog = Backlog::Awaited;
+        }
+    }
+
+    /// Records that a partition in the bulk lane has no pending changes. If little is in flight, the
+    /// partition returns to its regular lane, and resends those commits to keep that lane in order.
+    pub fn on_backlog_sent(&mut self, partition: PartitionId) {
+        let share = &mut self.shares[usize::from(partition.0)];
+        if share.load.bytes <= limits::BULK_BYTES_MIN / 4 {
+            share.backlog = Backlog::None;
+            let hold = share.hold.take();
+            self.rewind(partition, hold);
+        } else if share.has_capacity() {
+            share.backlog = Backlog::Bulk;
+        }
+    }
+
     /// Returns whether no changes are in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
@@ -364,6 +419,22 @@ mod tests {
 
     fn next(outbox: &Outbox) -> Seq {
         outbox.next_seq(P, &dot(1).replica)
+    }
+
+    #[test]
+    fn backlog_uses_the_bulk_lane_and_leaves_capacity_for_small_commits() {
+        let mut outbox = Outbox::new(2);
+        assert!(!outbox.divert(P, limits::BULK_BYTES_MIN));
+        assert!(outbox.divert(P, limits::BULK_BYTES_MIN + 1));
+        outbox.sent(P, dot(1), 1, limits::UNACKED_BYTES_MAX / 2);
+        outbox.sent(P, dot(2), 1, 100);
+        assert!(outbox.has_capacity() && !outbox.has_bulk_capacity());
+        outbox.expedite(P);
+        outbox.on_backlog_sent(P);
+        assert_eq!((outbox.backlog(P), next(&outbox)), (Backlog::Awaited, 3));
+        outbox.acknowledge(P, &vector(1));
+        outbox.on_backlog_sent(P);
+        assert_eq!((outbox.backlog(P), next(&outbox)), (Backlog::None, 2));
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub use flag::FlagRow;
 pub use join::{JoinedVectors, join};
 pub use loss::{ConflictOutcome, LosingVersion, LossReason, LostValue, lost_in_repair};
 pub use member::MemberRow;
-pub use object::{chunks_of, manifests_of};
+pub use object::{chunked_versions, chunks_of, manifests_of};
 pub use operation::Operation;
 pub use purge::{Purge, PurgeTrigger, TombstoneTally};
 pub use register::{RegisterRow, RegisterVersion};

@@ -4,7 +4,7 @@
 //! The `null` version is the exception: it is a last-writer-wins register with tombstones (decision
 //! 0055).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::model::ids::SubKey;
@@ -156,6 +156,26 @@ pub fn chunks_of(row: &Row) -> BTreeSet<ChunkId> {
         .into_iter()
         .flat_map(|version| version.chunks())
         .collect()
+}
+
+/// Returns the data of each version or upload part in a row, unless that data is inline.
+#[must_use]
+pub fn chunked_versions(row: &Row) -> BTreeMap<Version, &ObjectBytes> {
+    let mut versions: BTreeMap<Version, &ObjectBytes> = match row {
+        Row::Object(row) => row
+            .versions()
+            .iter()
+            .filter_map(|field| Some((field.version(), &field.value.version()?.bytes)))
+            .collect(),
+        Row::Upload(row) => row
+            .versions()
+            .iter()
+            .map(|field| (field.version(), &field.value.bytes))
+            .collect(),
+        _ => BTreeMap::new(),
+    };
+    versions.retain(|_, bytes| !matches!(**bytes, ObjectBytes::Inline(_)));
+    versions
 }
 
 /// Returns the manifests among [`chunks_of`] a row.

@@ -7,6 +7,7 @@ use crate::coordinator::access_keys::AccessKeys;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::agreement::Agreement;
 use crate::coordinator::audit_head::AuditHeads;
+use crate::coordinator::bandwidth::Bandwidth;
 use crate::coordinator::barriers::{Barriers, inactive_condition};
 use crate::coordinator::bindings::Bindings;
 use crate::coordinator::buckets::Buckets;
@@ -135,6 +136,7 @@ pub(crate) struct Coordinator {
     pub(crate) upgrades: Arc<Upgrades>,
     pub(crate) node_admin: Arc<NodeAdmin>,
     pub(crate) replication_admin: Arc<ReplicationAdmin>,
+    pub(crate) bandwidth: Arc<Bandwidth>,
     rollback_check: Arc<RollbackCheck>,
     handovers: Arc<Handovers>,
     usage_refresher: Arc<UsageRefresher>,
@@ -246,11 +248,12 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor);
     let dropped_data = component!(DroppedData:
         node.{database, local_replica, peers, groups, partitions, namespaces, quotas}, handles, admitter, executor);
-    let inspector = component!(Inspector: node.{identity, status}, credentials, request_totals, executor);
     let local_chunks = component!(LocalChunks:
-        node.{identity, clock, chunks, peers, groups, partitions, admissions, quotas, violations}, packs);
+        node.{identity, clock, database, chunks, peers, groups, partitions, admissions, quotas, violations}, packs);
     let chunk_replicator = component!(ChunkReplicator:
         node.{identity, database, peers, nodes}, raft, local_chunks);
+    let inspector = component!(Inspector:
+        node.{identity, status}, credentials, request_totals, executor, chunk_replicator);
     let inventory = component!(Inventory:
         node.{identity, database, peers, groups, health_checker}, raft, local_chunks, encryption);
     let obstacles = Arc::default();
@@ -275,7 +278,9 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let placement_listeners = parts.placement_listeners;
     let placement_admin = component!(PlacementAdmin:
         node.{identity, peers, namespaces}, membership, global_quorum, placement_listeners);
-    let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub});
+    let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub}, iam);
+    let shares = Arc::default();
+    let bandwidth = component!(Bandwidth: node.{identity, peers, namespaces}, raft, shares);
     let departures = component!(Departures:
         node.{identity, clock, local_replica, peers, groups, partitions},
         membership, handovers, executor, departure_survey, surveyor);
@@ -287,7 +292,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let peer_handler = component!(PeerHandler:
         node.{identity, access, authorizer, violations},
         admitter, agreement, confirmations, departure_survey, executor, inspector, local_chunks, region_log,
-        relay_handler, rollback_survey, inventory);
+        bandwidth, relay_handler, rollback_survey, inventory, chunk_replicator);
 
     let weak_handler = Arc::downgrade(&peer_handler);
     node.peer_handler.set(weak_handler);
@@ -325,6 +330,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         upgrades,
         node_admin,
         replication_admin,
+        bandwidth,
         rollback_check,
         handovers,
         usage_refresher,

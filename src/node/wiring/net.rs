@@ -8,6 +8,8 @@ use crate::config::ClusterConfig;
 use crate::node::options::NodeOptions;
 use crate::node::servers::resolve;
 use crate::node::start_error::StartError;
+use crate::node::wiring::handles::Handles;
+use crate::ports::link::Network;
 use crate::storage::{CommitterThread, Disks, FileChunks};
 use crate::supervision::{Schedule, Spec, Supervisor};
 use crate::transport::certificates::{CertificateDir, HttpsCertificate, NodeName};
@@ -17,6 +19,9 @@ use crate::transport::{BindError, QuicConfig, QuicNetwork};
 const PORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A check reads one small file per disk.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Bytes received from one region after which socket buffers count as relevant to a node.
+const BULK_TRAFFIC_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Adds the writer threads to the tree. The audit writer is not critical, because data requests
 /// succeed without it.
@@ -80,6 +85,20 @@ pub(in crate::node) async fn bind(
         .check(&network.identity(), &quic.certificates.certificate)
         .map_err(BindError::from)?;
     Ok(Arc::new(network))
+}
+
+/// Lists a host setting that limits throughput as a problem, once the node receives bulk data.
+pub(in crate::node) fn report_host_limit(node: &Handles, network: &dyn Network) {
+    let Some(condition) = network.host_limit() else {
+        return;
+    };
+    let peers = Arc::clone(&node.peers);
+    node.conditions.add_probe(move || {
+        let is_relevant = peers
+            .iter()
+            .any(|peer| peer.traffic().received_bytes > BULK_TRAFFIC_BYTES);
+        is_relevant.then(|| condition.clone())
+    });
 }
 
 /// Binds the QUIC port after a reload, retrying until the old components have released it.

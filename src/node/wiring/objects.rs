@@ -10,8 +10,8 @@ use crate::config::{ClusterConfig, ObjectsOptions};
 use crate::node::wiring::coordinator::Coordinator;
 use crate::node::wiring::handles::Handles;
 use crate::objects::{
-    ChunkPuller, ChunkReplicas, ChunkScrubber, Expirer, GarbageCollector, Lifecycle, Objects,
-    OrphanedUploads, RecordExecutor, Reservations, Sweeper, Uploader,
+    ChunkPuller, ChunkReplicas, ChunkScrubber, Expirer, ExposureMeter, GarbageCollector, Lifecycle, Objects,
+    OrphanedUploads, PullWorker, RecordExecutor, Reservations, Sweeper, Uploader,
 };
 use crate::supervision::Supervisor;
 
@@ -75,7 +75,8 @@ pub(crate) fn start(
         groups: Arc::clone(&node.groups),
         admissions: Arc::clone(&node.admissions),
     };
-    puller.start(supervisor);
+    ExposureMeter::start(Arc::clone(&coordinator.chunk_replicator), supervisor);
+    PullWorker::start(puller, supervisor);
     garbage_collector(node, coordinator, cluster.objects.garbage_grace).start(supervisor);
     let sweeper = Arc::new(Sweeper {
         clock: Arc::clone(&node.clock),

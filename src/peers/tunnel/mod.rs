@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use crate::model::hubs::ROUTE_HUBS_MAX;
 use crate::model::hubs::routes::Route;
+use crate::peers::callbacks::Callbacks;
 use crate::peers::error::{ConnectionError, HANDSHAKE_TIMEOUT};
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::clock::Clock;
@@ -30,6 +31,7 @@ pub(super) struct Tunnels {
     pub(super) local: PeerNode,
     pub(super) peers: Arc<PeerRegions>,
     pub(super) network: Arc<dyn Network>,
+    pub(super) callbacks: Arc<Callbacks>,
     pub(super) clock: Arc<dyn Clock>,
 }
 
@@ -79,7 +81,8 @@ impl Tunnels {
 
     /// Connects to `path[index]` and waits until the rest of the tunnel is established.
     async fn extend(&self, path: &[PeerNode], index: usize) -> Result<Tunnel, ConnectionError> {
-        let hop = self.network.dial(self.hop(path[index])?.target()).await?;
+        let target = self.hop(path[index])?.target();
+        let hop = Box::pin(self.callbacks.dial(target)).await?;
         let mut stream = open(hop.as_ref(), &Message::OpenTunnel(path.to_vec())).await?;
         let hops = u32::try_from(path.len() - index).expect("paths are short");
         let response = timeout(

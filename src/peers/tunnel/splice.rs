@@ -4,10 +4,13 @@ use futures_util::StreamExt as _;
 use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 
+use crate::model::limits;
+use crate::peers::streams::priority;
 use crate::peers::tunnel::{Tunnels, heartbeats};
 use crate::ports::clock::Clock;
-use crate::ports::link::{CloseCode, Connection, FrameReceiver, FrameSender, LinkError, Stream};
+use crate::ports::link::{CloseCode, Connection, FrameReceiver, FrameSender, LinkError, Priority, Stream};
 use crate::topology::link::Link;
+use crate::wire::messages::Message;
 
 /// Relays until either connection closes or `cut` completes, then closes both connections. `origin`
 /// is the link to the node that opened the tunnel, if this node is the first hub.
@@ -42,23 +45,50 @@ pub(super) async fn run(
     onward.close(code, &reason);
 }
 
-async fn relay(inbound: Stream, onward: &dyn Connection, origin: Option<&Link>, clock: &dyn Clock) {
-    let Ok(onward) = onward.open_stream().await else {
+async fn relay(mut inbound: Stream, onward: &dyn Connection, origin: Option<&Link>, clock: &dyn Clock) {
+    let Ok(mut onward) = onward.open_stream().await else {
         return;
     };
+    let mut demote_after = None;
+    if origin.is_some() {
+        inbound.sender.set_priority(Priority::Control);
+        onward.sender.set_priority(Priority::Control);
+    } else {
+        let Ok(Some(first)) = inbound.receiver.receive().await else {
+            return;
+        };
+        let responses = Message::decode_shared(&first).map_or(Priority::Normal, |first| priority(&first));
+        demote_after = (responses == Priority::Normal).then_some(limits::PROXY_WINDOW_BYTES);
+        inbound.sender.set_priority(responses);
+        onward.sender.set_priority(responses.max(Priority::Normal));
+        if onward.sender.send(first).await.is_err() {
+            return;
+        }
+    }
     let forward = async {
         match origin {
             // An error ends the control stream, and the far end then closes the tunnel.
             Some(link) => drop(heartbeats::relay(inbound.receiver, onward.sender, link, clock).await),
-            None => copy(inbound.receiver, onward.sender).await,
+            None => copy(inbound.receiver, onward.sender, demote_after).await,
         }
     };
-    join(forward, copy(onward.receiver, inbound.sender)).await;
+    join(forward, copy(onward.receiver, inbound.sender, demote_after)).await;
 }
 
-/// Copies frames until either half ends. Dropping the other half propagates the end.
-async fn copy(mut receiver: Box<dyn FrameReceiver>, mut sender: Box<dyn FrameSender>) {
+/// Copies frames until either half ends. Dropping the other half propagates the end. The stream
+/// counts as bulk data, such as a proxied body, once it exceeds `demote_after` bytes.
+async fn copy(
+    mut receiver: Box<dyn FrameReceiver>,
+    mut sender: Box<dyn FrameSender>,
+    mut demote_after: Option<usize>,
+) {
     while let Ok(Some(frame)) = receiver.receive().await {
+        if let Some(remaining) = demote_after {
+            demote_after = remaining.checked_sub(frame.len());
+            if demote_after.is_none() {
+                sender.set_priority(Priority::Foreground);
+            }
+        }
         if sender.send(frame).await.is_err() {
             return;
         }

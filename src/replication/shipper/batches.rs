@@ -90,6 +90,8 @@ pub(super) struct Collected {
     /// Commits in the batch that came from traced requests.
     pub(super) traced: Vec<TracedCommit>,
     pub(super) failures: Vec<(PartitionId, ReadError)>,
+    /// Whether a partition was left out because it has moved to the bulk lane.
+    pub(super) has_diverted: bool,
 }
 
 /// Returns the partitions assigned to a lane, in rotating order so that a busy partition cannot
@@ -161,10 +163,15 @@ fn assemble_batch(
         bytes: 0,
         traced: Vec::new(),
         failures: Vec::new(),
+        has_diverted: false,
     };
     for (partition, result) in read {
         match result {
             Ok(ReadOutcome::Commits(commits)) => {
+                if outbox.divert(partition, commits.iter().map(|commit| commit.bytes.len()).sum()) {
+                    collected.has_diverted = true;
+                    continue;
+                }
                 let mut encoded = Vec::with_capacity(commits.len());
                 for commit in commits {
                     collected.changes += commit.changes;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::RwLock;
 
-use crate::model::ids::{NodeId, RegionId};
+use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::replication::shipper::ShipperMessage;
 use crate::supervision::Address;
 use crate::topology::peer_node::PeerNode;
@@ -55,6 +55,13 @@ impl Shippers {
 
     pub(crate) fn get(&self, peer: &PeerNode) -> Option<ShipperHandle> {
         self.0.read().get(&(peer.region, peer.node)).cloned()
+    }
+
+    /// Ships pending commits at once, and gives the backlog of `partition` precedence.
+    pub(crate) fn expedite(&self, partition: PartitionId) {
+        for shipper in self.0.read().values() {
+            shipper.send(ShipperMessage::Expedite(partition));
+        }
     }
 
     /// Calls [`ShipperHandle::ship_now`] on every shipper.

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use crate::model::ids::PartitionId;
 use crate::wire::messages::{PartitionVector, Rewind};
 
 /// A message to a shipper. Messages about a connection arrive between its `Connected` and
@@ -34,6 +35,8 @@ pub(crate) enum ShipperMessage {
     SendClosedTimestamp,
     /// Skips the batch delay because a request is waiting for the peer's acknowledgment.
     ShipNow,
+    /// Like `ShipNow`, and ships the partition's backlog before other backlogs.
+    Expedite(PartitionId),
 }
 
 /// Frame channels and initial peer state of an established connection.
@@ -41,7 +44,7 @@ pub(crate) enum ShipperMessage {
 pub(crate) struct Connected {
     /// Channel for heartbeats.
     pub(crate) control: mpsc::Sender<Bytes>,
-    /// One channel for batches per lane.
+    /// One channel for batches per lane. The last of at least two lanes is the bulk lane.
     pub(crate) lanes: Vec<mpsc::Sender<Bytes>>,
     /// The peer's durably applied version vectors.
     pub(crate) vectors: Vec<PartitionVector>,

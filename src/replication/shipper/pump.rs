@@ -14,7 +14,7 @@ use crate::model::hubs::routes::Announcement;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::Term;
-use crate::model::replication::outbox::{Hold, Outbox};
+use crate::model::replication::outbox::{Backlog, Hold, Outbox};
 use crate::model::replication::pace::{BatchPacer, ShipTiming};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
@@ -72,6 +72,8 @@ pub(super) struct Shipper {
     /// partitions is read first.
     next_lane: u16,
     next_turn: u16,
+    /// The partition that the bulk lane served last, apart from awaited partitions.
+    last_bulk: PartitionId,
     /// Whether a `PumpLane` message is already scheduled to ship the next lane's batch.
     is_turn_scheduled: bool,
     heartbeats: HeartbeatSender,
@@ -111,6 +113,7 @@ impl Shipper {
             pace,
             next_lane: 0,
             next_turn: 0,
+            last_bulk: PartitionId(0),
             is_turn_scheduled: false,
             heartbeats: HeartbeatSender::default(),
             is_closed_timestamp_scheduled: false,
@@ -124,7 +127,8 @@ impl Shipper {
                 self.session = None;
                 self.publish_needs_resync();
             }
-            ShipperMessage::LogGrown | ShipperMessage::ShipNow if self.is_tunneled => {}
+            ShipperMessage::LogGrown | ShipperMessage::ShipNow | ShipperMessage::Expedite(_)
+                if self.is_tunneled => {}
             ShipperMessage::RoutesChanged => {
                 self.follow_routes();
                 self.ship_when_due().await?;
@@ -135,6 +139,10 @@ impl Shipper {
                 self.schedule_closed_timestamp();
             }
             ShipperMessage::ShipNow => self.pump().await?,
+            ShipperMessage::Expedite(partition) => {
+                self.outbox.expedite(partition);
+                self.pump().await?;
+            }
             ShipperMessage::SendClosedTimestamp => {
                 self.is_closed_timestamp_scheduled = false;
                 self.heartbeat();
@@ -308,7 +316,7 @@ impl Shipper {
         self.is_turn_scheduled = false;
         let shipped = self.ship_one().await?;
         match shipped {
-            Shipped::Batch => {
+            Shipped::Batch | Shipped::BulkBatch | Shipped::Diverted => {
                 self.finish_pump();
                 self.ship_when_due().await?;
             }
@@ -350,7 +358,9 @@ impl Shipper {
         for _ in 0..BATCHES_PER_TURN_MAX {
             let shipped = self.ship_one().await?;
             match shipped {
-                Shipped::Batch => {}
+                Shipped::Batch | Shipped::Diverted => {}
+                // Heartbeats and small commits must not wait for several large batches.
+                Shipped::BulkBatch => break,
                 Shipped::NothingDue => {
                     self.finish_pump();
                     return Ok(());
@@ -408,9 +418,9 @@ impl Shipper {
             let lane = (first + offset) % lanes;
             let shipped = self.ship_lane(lane).await?;
             match shipped {
-                Shipped::Batch => {
+                Shipped::Batch | Shipped::BulkBatch | Shipped::Diverted => {
                     self.next_lane = (lane + 1) % lanes;
-                    return Ok(Shipped::Batch);
+                    return Ok(shipped);
                 }
                 Shipped::NoCapacity => outcome = Shipped::NoCapacity,
                 Shipped::NothingDue => {}
@@ -419,19 +429,34 @@ impl Shipper {
         Ok(outcome)
     }
 
+    /// Returns the partitions that currently use `lane`, in the order in which they are read.
+    fn partitions_of(&self, lane: u16, bulk_lane: u16) -> Vec<PartitionId> {
+        let count = self.shared.identity.partitions;
+        let backlog = |partition: &PartitionId| self.outbox.backlog(*partition);
+        if lane != bulk_lane {
+            let assigned = batches::lane_partitions(lane, bulk_lane, count.get(), self.next_turn);
+            return assigned.filter(|id| backlog(id) == Backlog::None).collect();
+        }
+        if !self.outbox.has_bulk_capacity() {
+            return Vec::new();
+        }
+        let mut partitions: Vec<_> = count.ids().filter(|id| backlog(id) != Backlog::None).collect();
+        partitions.sort_by_key(|id| (backlog(id) != Backlog::Awaited, *id <= self.last_bulk));
+        partitions
+    }
+
     /// Ships one batch on `lane`.
     async fn ship_lane(&mut self, lane: u16) -> Result<Shipped, BlockingTaskError> {
         let now = self.shared.clock.tick();
         let Some(session) = &self.session else {
             return Ok(Shipped::NothingDue);
         };
-        let sender = &session.lanes[usize::from(lane)];
+        let sender = session.lanes[usize::from(lane)].clone();
         if sender.capacity() == 0 {
             return Ok(Shipped::NoCapacity);
         }
-        let (count, turn) = (self.shared.identity.partitions.get(), self.next_turn);
-        let lanes = u16::try_from(session.lanes.len()).expect("the lane count fits in a u8");
-        let partitions = batches::lane_partitions(lane, lanes, count, turn);
+        let bulk_lane = u16::try_from(session.lanes.len() - 1).expect("the lane count fits in a u8");
+        let partitions = self.partitions_of(lane, bulk_lane).into_iter();
         let collecting = batches::collect(
             &self.shared,
             &mut self.outbox,
@@ -441,15 +466,37 @@ impl Shipper {
             RETRY_DELAY,
         );
         let collected = collecting.await?;
-        for (partition, error) in collected.failures {
-            let error = error_chain(&error);
+        for (partition, error) in &collected.failures {
+            let error = error_chain(error);
             tracing::error!(own = %self.shared.identity.region, peer = %self.peer.region(), %partition, %error, "reading the log for shipping failed");
             self.link
                 .record_error(format!("partition {partition}: {error}"), false);
         }
-        if collected.commits.parts.is_empty() {
-            return Ok(Shipped::NothingDue);
+        let Some(last) = collected.commits.parts.last().map(|(partition, _)| *partition) else {
+            return Ok(if collected.has_diverted {
+                Shipped::Diverted
+            } else {
+                Shipped::NothingDue
+            });
+        };
+        self.send_batch(&sender, collected).await?;
+        if lane == bulk_lane {
+            if self.outbox.backlog(last) == Backlog::Bulk {
+                self.last_bulk = last;
+            }
+            return Ok(Shipped::BulkBatch);
         }
+        self.next_turn = (self.next_turn + 1) % self.shared.identity.partitions.get();
+        self.pace.record_shipped(now);
+        Ok(Shipped::Batch)
+    }
+
+    /// Compresses and queues a batch. The caller must have checked the capacity of `sender`.
+    async fn send_batch(
+        &self,
+        sender: &mpsc::Sender<Bytes>,
+        collected: batches::Collected,
+    ) -> Result<(), BlockingTaskError> {
         let (packer, commits) = (Arc::clone(&self.packer), collected.commits);
         let pack = move || {
             let packed = packer.lock().pack(commits);
@@ -462,9 +509,6 @@ impl Shipper {
             .blocking
             .run_background_if(is_large, pack)
             .await?;
-        self.next_turn = (turn + 1) % count;
-        // Capacity was checked above, so a send error means that the lane closed and `Disconnected`
-        // will follow.
         let bytes = frame.len() as u64;
         let plain_bytes = plain_bytes.map_or(bytes, u64::from);
         self.link.shipped().record(collected.changes, plain_bytes, bytes);
@@ -472,9 +516,9 @@ impl Shipper {
         if sender.capacity() > 1 && !collected.traced.is_empty() {
             let _ = sender.try_send(Message::Traced(collected.traced).encode());
         }
+        // An error means that the lane has closed, and `Disconnected` will follow.
         let _ = sender.try_send(frame);
-        self.pace.record_shipped(now);
-        Ok(Shipped::Batch)
+        Ok(())
     }
 
     fn record_vectors(&mut self, vectors: &[PartitionVector]) {
@@ -482,6 +526,16 @@ impl Shipper {
         for (partition, vector) in vectors.iter().filter(|(partition, _)| partition.0 < count) {
             self.outbox.acknowledge(*partition, vector);
             self.publish_watermark(*partition);
+            if self.outbox.backlog(*partition) == Backlog::None {
+                continue;
+            }
+            let pending = self.shared.partitions.read(*partition, |view| {
+                self.outbox
+                    .pending_changes(*partition, &self.origins, &view.vector)
+            });
+            if pending == 0 {
+                self.outbox.on_backlog_sent(*partition);
+            }
         }
     }
 
@@ -592,6 +646,9 @@ impl Shipper {
 
 enum Shipped {
     Batch,
+    BulkBatch,
+    /// Nothing was sent, but a partition has moved to the bulk lane.
+    Diverted,
     NothingDue,
     NoCapacity,
 }

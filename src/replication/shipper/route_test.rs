@@ -49,7 +49,7 @@ impl TestShipper {
         let (lane, far_lane) = mpsc::channel(64);
         let connected = Connected {
             control,
-            lanes: vec![lane],
+            lanes: vec![lane.clone(), lane],
             vectors,
         };
         actor.send(ShipperMessage::Connected(connected));
@@ -373,7 +373,10 @@ async fn restarted_shipper_resumes_on_the_next_connection() {
         let vectors = Message::Acknowledge(applied.clone()).encode();
         far_control.sender.send(vectors).await.unwrap();
         let shipper = link.actor.clone();
-        let session = tokio::spawn(async move { run_streams(&shipper, control, vec![lane]).await });
+        let session = tokio::spawn(async move {
+            let (bulk, _far_bulk) = memory_stream();
+            run_streams(&shipper, control, vec![lane, bulk]).await
+        });
         (session, far_control, far_lane)
     };
     let (session, _control, _lane) = connect().await;

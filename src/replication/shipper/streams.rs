@@ -13,23 +13,26 @@ use crate::model::replication::vector_stream::VectorStream;
 use crate::peers::HANDSHAKE_TIMEOUT;
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::{next, open, unexpected};
-use crate::ports::link::{Connection, FrameReceiver, Stream};
+use crate::ports::link::{Connection, FrameReceiver, Priority, Stream};
 use crate::replication::shipper::{Connected, ShipperHandle, ShipperMessage};
 use crate::wire::messages::Message;
 
 /// Maximum number of queued frames per stream. The outbox limits their total size.
 const FRAMES_MAX: usize = 64;
 
-/// Opens the lane streams. Call this before sharing the connection, because requests could exhaust
-/// its stream limit.
+/// Opens `count` regular lanes and the bulk lane. Call this before sharing the connection, because
+/// requests could exhaust its stream limit.
 pub(in crate::replication) async fn open_lanes(
     connection: &dyn Connection,
     count: u8,
 ) -> Result<Vec<Stream>, ConnectionError> {
-    let mut lanes = Vec::with_capacity(usize::from(count));
+    let mut lanes = Vec::with_capacity(usize::from(count) + 1);
     for lane in 0..count {
         lanes.push(open(connection, &Message::OpenLane { lane }).await?);
     }
+    let mut bulk = open(connection, &Message::OpenLane { lane: count }).await?;
+    bulk.sender.set_priority(Priority::Foreground);
+    lanes.push(bulk);
     Ok(lanes)
 }
 

@@ -91,7 +91,7 @@ impl Removal {
                 self.row_bytes += (bytes.len() + row.len()) as u64;
                 let key = RowKey::decode(&bytes)?;
                 let row = decode_if_has_chunks(&key, &row);
-                update_references(&mut set, &bytes, row.as_ref(), None);
+                update_references(&mut set, key.partition, &bytes, row.as_ref(), None);
                 if self.releases_chunks {
                     release(&mut set, &key.row, row.iter().flat_map(chunks_of));
                 }

@@ -1,15 +1,17 @@
 //! The node-local index of references from rows to chunks, written atomically with the rows. Chunk
 //! maintenance uses it to distinguish live chunks from garbage.
 
+use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::{ChunkId, is_storage_sub_key, owning_version};
 use crate::model::record::{RecordType, RowId};
-use crate::model::rows::{Row, chunks_of, manifests_of};
+use crate::model::rows::{Row, chunked_versions, chunks_of, manifests_of};
 use crate::model::workspace::{Overlay, RowSource as _};
 use crate::ports::store::{Family, WriteSet};
 use crate::storage::chunk_references::{PART_MARKER, reference_key};
 use crate::storage::partition::rows::{ReadError, StoredRows};
 use crate::wire::keys::chunks;
+use crate::wire::keys::exposure::Unconfirmed;
 use crate::wire::keys::references::{ReferenceKey, Referrer};
 use crate::wire::keys::row::RowKey;
 use crate::wire::values;
@@ -19,10 +21,26 @@ use crate::wire::values;
 /// chunks](crate::model::record::RecordType::has_chunks).
 pub(super) fn update_references(
     set: &mut WriteSet,
+    partition: PartitionId,
     row_key: &[u8],
     before: Option<&Row>,
     after: Option<&Row>,
 ) -> Vec<ChunkId> {
+    let [old_versions, versions] = [before, after].map(|row| row.map(chunked_versions).unwrap_or_default());
+    for written in old_versions.keys() {
+        if !versions.contains_key(written) {
+            set.delete(Family::Chunks, &Unconfirmed::key(partition, *written));
+        }
+    }
+    for (written, data) in versions {
+        if !old_versions.contains_key(&written) {
+            set.put(
+                Family::Chunks,
+                &Unconfirmed::key(partition, written),
+                &Unconfirmed::value(data),
+            );
+        }
+    }
     let [old_manifests, manifests] = [before, after].map(|row| row.map(manifests_of).unwrap_or_default());
     for manifest in old_manifests.difference(&manifests) {
         set.delete(Family::Chunks, &chunks::unexpanded(manifest, row_key));

@@ -72,6 +72,7 @@ impl<'a> RowWriter<'a> {
             if id.record.record_type.has_chunks() {
                 chunks.extend(update_references(
                     self.writes,
+                    partition,
                     &key,
                     before.as_ref(),
                     after.as_ref(),

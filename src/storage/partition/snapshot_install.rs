@@ -83,7 +83,7 @@ pub(super) fn install(store: &dyn Store, partition: PartitionId) -> Result<(), S
             let id = RowKey::decode(&record.key)?.row;
             let row = decode_row(id.record.record_type, &record.value).ok();
             PurgeEntries::for_row(partition, &id, row.as_ref()).write(&mut set, &PurgeEntries::default());
-            for chunk in update_references(&mut set, &record.key, None, row.as_ref()) {
+            for chunk in update_references(&mut set, partition, &record.key, None, row.as_ref()) {
                 set.delete(Family::References, &reference_key(chunk, Referrer::Unreferenced));
             }
         }

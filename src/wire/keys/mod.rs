@@ -4,6 +4,7 @@ pub mod chunks;
 pub mod confidential;
 pub mod conflict_log;
 pub mod digest;
+pub mod exposure;
 pub mod idempotency;
 pub mod log;
 pub mod meta;

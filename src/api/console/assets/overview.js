@@ -1,7 +1,7 @@
 // The overview page: regions and links, convergence, traffic and problems.
 
 import { get, nodeStatuses, post, regionNames, state } from "./api.js";
-import { count, duration, number, truncate, words } from "./format.js";
+import { bytes, count, duration, number, truncate, words } from "./format.js";
 import { survives } from "./storage.js";
 import {
   badge,
@@ -96,6 +96,8 @@ async function overview() {
       h(".stack", state.topology.dev && partitionControls(regions), problems(regions)),
     ),
     card("Durability", null, durability(regions)),
+    regions.length > 1 &&
+      card("Exposure", muted("Data that is waiting to be replicated"), exposure(regions)),
     card(
       "Links",
       hasHubs && muted("Working links through hubs are omitted"),
@@ -150,6 +152,8 @@ function convergence(regions, ...otherGroups) {
     new Set(regions.map(({ digest }) => JSON.stringify(digest[field][index]))).size > 1;
   const partitions = [...regions[0].digest.partitions.keys()];
   const different = partitions.filter(differs("partitions"));
+  if (!different.length && regions.some(({ nodes }) => nodes?.[0]?.exposure?.incoming.bytes))
+    return result("Replicating", "", "Object data is in transit");
   if (!different.length && otherGroups.length) return convergence(...otherGroups);
   if (!different.length) return result("Converged", "good", "All replicas hold the same data");
   // Regions that have applied the same changes must have the same digest.
@@ -310,6 +314,30 @@ const durability = (regions) =>
       Survives: survives,
     },
   );
+
+function exposure(regions) {
+  const pending = (direction) => (region) => {
+    const data = region[direction];
+    if (!data || (!data.bytes && region.unmeasured_partitions)) return badge("unknown");
+    if (!data.bytes) return muted("None");
+    const progress =
+      data.catch_up_ms === null
+        ? "no progress"
+        : `${bytes(data.bytes_per_second)}/s, ${duration(data.catch_up_ms)} left`;
+    return [
+      h("strong", region.unmeasured_partitions ? "At least " : "", bytes(data.bytes)),
+      muted(` oldest ${duration(data.oldest_ms)}, ${progress}`),
+    ];
+  };
+  return table(
+    regions.map(({ name, nodes }) => ({ name, ...nodes[0]?.exposure })),
+    {
+      Region: ({ name }) => h("strong", name),
+      "Only in this region": pending("outgoing"),
+      "Yet to arrive": pending("incoming"),
+    },
+  );
+}
 
 function problems(regions) {
   const found = regions.flatMap(({ name, nodes }) => {

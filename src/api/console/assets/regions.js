@@ -224,6 +224,22 @@ function regionCard(
   );
 }
 
+function editCap(target, peer, current) {
+  const url = `cluster/links/${peer}/cap`;
+  dialog(
+    `Bandwidth between ${target} and ${peer}`,
+    [
+      field("mbit", "Cap in each direction (Mbit/s)", {
+        type: "number",
+        min: 1,
+        value: current ?? "",
+        hint: "All nodes and placements share the cap. Leave empty to remove it.",
+      }),
+    ],
+    (query) => (query.mbit ? post(url, { target, query }) : remove(url, { target })),
+  );
+}
+
 function encryptionState({ root_key, error, unencrypted_bytes }) {
   if (!root_key) return "Off";
   const pending = unencrypted_bytes > 0 && `${bytes(unencrypted_bytes)} left`;
@@ -290,13 +306,17 @@ async function details(target) {
       State: (peer) => [badge(peer.link), peer.link !== "up" && h("p.muted", peer.last_error)],
       Lag: (peer) => duration(peer.lag_ms),
       Backlog: (peer) => count(peer.backlog_changes, "change"),
+      Bandwidth: ({ region, cap_mbit }) =>
+        button(cap_mbit ? `Cap: ${cap_mbit} Mbit/s` : "Set cap", () =>
+          editCap(target, region, cap_mbit),
+        ),
       Actions: ({ region, link }) =>
         link === "paused"
           ? button("Resume", change(`links/${region}/resume`))
           : dangerButton(
               "Pause",
               region,
-              `Replication between ${target} and ${region} stops until you resume it in ${target}. That can require opening the console of ${target}.`,
+              `The link between ${target} and ${region} closes until you resume it in ${target}. That can require opening the console of ${target}. Changes still travel through other regions.`,
               change(`links/${region}/pause`),
             ),
     }),

@@ -339,3 +339,32 @@ async fn conflict_log_supports_pagination_and_filtering() {
         response.problem(400, "invalid_request");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn link_cap_is_validated_reported_and_removed() {
+    let server = TestServer::start().await;
+    let cap = async || server.call("GET /v1/cluster/status").await.json()["peers"][0]["cap_mbit"].as_u64();
+    server
+        .call("POST /v1/cluster/links/eu-west/cap?mbit=200")
+        .await
+        .expect(204);
+    for (query, remedy) in [
+        ("?mbit=0", "atoll link pause"),
+        ("?mbit=1.5", "whole number"),
+        ("?mbit=200000000", "Mbit/s from 1"),
+        ("", "set `mbit`"),
+    ] {
+        let response = server
+            .call(&format!("POST /v1/cluster/links/eu-west/cap{query}"))
+            .await;
+        response.problem_containing(400, "invalid_request", remedy);
+    }
+    let unknown = server.call("POST /v1/cluster/links/mars/cap?mbit=1").await;
+    unknown.problem_containing(404, "not_found", "mars");
+    assert_eq!(cap().await, Some(200));
+    server
+        .call("DELETE /v1/cluster/links/eu-west/cap")
+        .await
+        .expect(204);
+    assert_eq!(cap().await, None);
+}

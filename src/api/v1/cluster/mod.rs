@@ -15,8 +15,10 @@ pub(crate) mod dns;
 pub(crate) mod durability;
 pub(crate) mod encryption;
 pub(crate) mod erasures;
+pub(crate) mod exposure;
 pub(crate) mod keys;
 pub(crate) mod kms;
+pub(crate) mod link_caps;
 pub(crate) mod merge_handlers;
 pub(crate) mod missing_objects;
 pub(crate) mod nodes;
@@ -335,8 +337,8 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         "/v1/cluster/links/{region}/pause",
-        "Pauses replication to and from a region. The pause persists across restarts. No data is \
-         lost, because both sides retain the pending changes.",
+        "Pauses the link to a region. The pause persists across restarts. No data is \
+         lost: changes travel through a third region, or wait until the link is resumed.",
         Handler::Operators("link.pause", |api, http| Box::pin(set_paused(api, http, true))),
     )
     .responses(204, "Paused, or was already paused", Content::Empty),

@@ -7,11 +7,13 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::ClusterApi;
+use crate::api::v1::cluster::exposure::{self, Exposure};
 use crate::api::v1::cluster::remote_region;
 use crate::health::durability::DurabilityReport;
 use crate::health::overview::{self, RegionNodeStatus};
 use crate::health::problems::{HealthProblem, problems};
 use crate::health::status::{PlacementStatus, RequestTotals, ResyncStatus, StatusView};
+use crate::model::exposure::ExposureReport;
 use crate::ports::clock::format_time;
 use crate::ports::link::TrustedCa;
 use crate::ports::store::DiskSpace;
@@ -43,6 +45,9 @@ pub(crate) struct Status {
     /// another region.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     durability: Option<DurabilityReport>,
+    /// The region's data that is waiting to be replicated; absent below feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    exposure: Option<Exposure>,
     /// The node's data volume; null if it cannot be measured.
     disk: Option<DiskSpace>,
     /// Null unless the node is resyncing.
@@ -143,9 +148,13 @@ struct Peer {
     /// The hubs on the route to the peer, nearest first; absent if the route is direct or missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     via: Vec<String>,
+    /// The bandwidth cap of each direction, in Mbit/s; absent if the link has no cap.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cap_mbit: Option<u32>,
     /// Round-trip time; null while there is no connection.
     rtt_ms: Option<f64>,
-    /// Replication lag behind the peer, in milliseconds; 0 when idle and caught up.
+    /// Replication lag of records and object data behind the peer, in milliseconds; 0 when idle and
+    /// caught up.
     lag_ms: u64,
     /// Number of changes the peer has announced that this region has not applied.
     behind_changes: u64,
@@ -165,6 +174,15 @@ struct Peer {
 }
 
 impl Status {
+    /// Adds the report, and extends the lag to the object data of the whole region.
+    fn add_exposure(&mut self, report: &ExposureReport) {
+        for peer in &mut self.peers {
+            let data_lag_ms = peer.region.parse().map_or(0, |region| report.lag_behind(region));
+            peer.lag_ms = peer.lag_ms.max(data_lag_ms);
+        }
+        self.exposure = Some(Exposure::new(report, self.partitions));
+    }
+
     /// Adds the report, whose problems replace the health reasons that repeat them.
     fn add_durability(&mut self, report: DurabilityReport) {
         let is_repeated = |reason: &str| {
@@ -184,6 +202,7 @@ impl From<StatusView> for Status {
         Self {
             problems: problems(&view),
             durability: None,
+            exposure: None,
             disk: view.disk,
             resync: view.resync,
             requests: view.requests,
@@ -261,6 +280,7 @@ impl From<PeerView> for Peer {
             state: view.state.name(),
             link: view.link.name(),
             via: view.via.iter().map(ToString::to_string).collect(),
+            cap_mbit: None,
             rtt_ms: view.rtt_ms,
             lag_ms: view.lag_ms,
             behind_changes: view.behind_changes,
@@ -280,6 +300,13 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
         None => (api.identity.region, api.inspector.status()),
     };
     let mut status = Status::from(status);
+    if let Some(report) = exposure::fetch(api, http, region).await {
+        status.add_exposure(&report);
+    }
+    for peer in &mut status.peers {
+        let id = peer.region.parse().ok();
+        peer.cap_mbit = id.and_then(|id| api.namespaces.link_caps.mbit(region, id));
+    }
     if region == api.identity.region {
         status.add_durability(api.inspector.status.checker.durability_report());
     }

@@ -1,0 +1,52 @@
+//! Describes the data that is waiting to be replicated, for `status` and `digest`.
+
+use crate::api::v1::cluster::exposure::{Exposure, PendingData};
+use crate::cli::text;
+
+const MIB: u64 = 1 << 20;
+/// Less than one MiB that is younger than this is ordinary traffic in flight, and is not shown.
+const IN_FLIGHT_MS: u64 = 1000;
+
+/// Returns a line for each of a region's backlogs.
+pub(super) fn lines(region: &str, exposure: &Exposure) -> Vec<String> {
+    let region = text::escape(region);
+    let mut lines = Vec::new();
+    for (pending, state) in [
+        (&exposure.outgoing, "only in this region"),
+        (&exposure.incoming, "of object data yet to arrive"),
+    ] {
+        if pending.bytes >= MIB || pending.oldest_ms >= IN_FLIGHT_MS {
+            lines.push(format!(
+                " {region}: {} {state} ({})",
+                size(pending.bytes),
+                progress(pending)
+            ));
+        }
+    }
+    if exposure.unmeasured_partitions > 0 {
+        let partitions = text::plural(exposure.unmeasured_partitions as u64, "partition");
+        lines.push(format!(
+            " {region}: the exposure of {partitions} has not been measured yet"
+        ));
+    }
+    lines
+}
+
+fn size(bytes: u64) -> String {
+    if bytes < MIB {
+        return text::plural(bytes, "byte");
+    }
+    format!("{} MiB", text::count(bytes / MIB))
+}
+
+fn progress(pending: &PendingData) -> String {
+    let oldest = text::milliseconds(pending.oldest_ms as f64);
+    let Some(remaining_ms) = pending.catch_up_ms else {
+        return format!("oldest {oldest}, no progress");
+    };
+    let rate = pending.bytes_per_second as f64 * 8.0 / 1e6;
+    format!(
+        "oldest {oldest}, {rate:.1} Mbit/s, {} left",
+        text::milliseconds(remaining_ms as f64)
+    )
+}

@@ -1,0 +1,193 @@
+//! Queries other regions for the chunks of unconfirmed versions, within a traffic budget.
+//!
+//! Chunks usually arrive oldest first, so each pass probes from the oldest page until a page shows
+//! no progress. A sweep covers the remaining pages over several passes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout};
+
+use super::Piece;
+use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
+use crate::model::exposure::CONFIRMED_CHUNKS_MAX;
+use crate::model::ids::{NodeId, PartitionId, RegionId};
+use crate::model::object::ChunkId;
+
+/// Time after which an unsuccessful probe of one chunk is paid for. Equals 2.4 kB/s.
+const PROBE_COST: Duration = Duration::from_millis(20);
+/// Confirmed bytes that pay for one unsuccessful probe. Keeps probes near 1% of the data.
+const BYTES_PER_PROBE: u64 = 4800;
+/// Maximum debt, which allows a burst of 3,000 probes.
+const DEBT_MAX: Duration = Duration::from_secs(60);
+/// Number of regions to query, nearest first. One confirmation is sufficient.
+const REGIONS_MAX: usize = 3;
+/// Maximum wait for a node, including the time to send a page of IDs over a slow link.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Finds the chunks that no other region has confirmed.
+pub(super) struct Prober {
+    replicator: Arc<ChunkReplicator>,
+    /// Chunks that another region has, as found or used in this pass.
+    confirmed: BTreeSet<ChunkId>,
+    /// The value of `confirmed` after the previous pass.
+    earlier: BTreeSet<ChunkId>,
+    /// Total size of the chunks that probes have confirmed, in partitions that this node led.
+    pub(super) confirmed_bytes: u64,
+    pass_started_at: Instant,
+    /// Whether every probed page of this pass has shown progress.
+    is_at_front: bool,
+    front_debt: Duration,
+    sweep_debt: Duration,
+    /// Number of pages with unconfirmed chunks in this pass.
+    pages: usize,
+    /// The last page that the sweep has probed.
+    swept: usize,
+}
+
+impl Prober {
+    pub(super) fn new(replicator: Arc<ChunkReplicator>) -> Self {
+        Self {
+            replicator,
+            confirmed: BTreeSet::new(),
+            earlier: BTreeSet::new(),
+            confirmed_bytes: 0,
+            pass_started_at: Instant::now(),
+            is_at_front: true,
+            front_debt: Duration::ZERO,
+            sweep_debt: Duration::ZERO,
+            pages: 0,
+            swept: 0,
+        }
+    }
+
+    pub(super) fn start_pass(&mut self) {
+        let elapsed = std::mem::replace(&mut self.pass_started_at, Instant::now()).elapsed();
+        self.front_debt = self.front_debt.saturating_sub(elapsed);
+        self.sweep_debt = self.sweep_debt.saturating_sub(elapsed);
+        if self.swept >= self.pages {
+            self.swept = 0;
+        }
+        self.pages = 0;
+        self.is_at_front = true;
+        self.earlier = std::mem::take(&mut self.confirmed);
+        self.take_received();
+    }
+
+    fn confirm(&mut self, id: ChunkId) {
+        if self.confirmed.len() < CONFIRMED_CHUNKS_MAX {
+            self.confirmed.insert(id);
+        }
+    }
+
+    fn take_received(&mut self) {
+        let received = std::mem::take(&mut self.replicator.local_chunks.chunks.exposure().received);
+        for id in received {
+            self.confirm(id);
+        }
+    }
+
+    /// Returns the chunks among one page of `pieces` that no other region is known to have.
+    pub(super) async fn find_exposed(
+        &mut self,
+        mut pieces: Vec<&Piece>,
+        led: &BTreeSet<PartitionId>,
+    ) -> BTreeSet<ChunkId> {
+        self.take_received();
+        for piece in &pieces {
+            if self.earlier.contains(&piece.id) {
+                self.confirm(piece.id);
+            }
+        }
+        pieces.retain(|piece| !self.confirmed.contains(&piece.id));
+        let mut exposed: BTreeSet<ChunkId> = pieces.iter().map(|piece| piece.id).collect();
+        if pieces.is_empty() {
+            return exposed;
+        }
+        self.pages += 1;
+        let is_front = self.is_at_front && self.front_debt < DEBT_MAX;
+        if !is_front {
+            if self.pages <= self.swept || self.sweep_debt >= DEBT_MAX {
+                return exposed;
+            }
+            self.swept = self.pages;
+        }
+        let Some(found) = self.probe(&pieces).await else {
+            return exposed;
+        };
+        let mut found_bytes = 0;
+        for piece in pieces {
+            if found.contains(&piece.id) {
+                exposed.remove(&piece.id);
+                self.confirm(piece.id);
+                found_bytes += piece.bytes;
+                if led.contains(&piece.partition) {
+                    self.confirmed_bytes += piece.bytes;
+                }
+            }
+        }
+        self.is_at_front &= !found.is_empty();
+        let debt = if is_front {
+            &mut self.front_debt
+        } else {
+            &mut self.sweep_debt
+        };
+        *debt = (*debt + cost(exposed.len() as u64)).saturating_sub(cost(found_bytes / BYTES_PER_PROBE));
+        exposed
+    }
+
+    /// Returns the chunks that other regions have, or `None` if no region is reachable.
+    async fn probe(&self, pieces: &[&Piece]) -> Option<BTreeSet<ChunkId>> {
+        let requests = self.plan_requests(pieces);
+        if requests.is_empty() {
+            return None;
+        }
+        let mut probes = Vec::new();
+        for (source, ids) in &requests {
+            probes.push(timeout(TIMEOUT, self.replicator.probe_chunks(source, ids)));
+        }
+        let responses = join_all(probes).await;
+        let mut found = BTreeSet::new();
+        for ((_, ids), response) in requests.iter().zip(responses) {
+            if let Ok(Ok(presence)) = response {
+                found.extend(
+                    ids.iter()
+                        .zip(presence)
+                        .filter_map(|(id, has)| has.then_some(*id)),
+                );
+            }
+        }
+        Some(found)
+    }
+
+    /// Groups chunks by the nodes that lead their partitions in the nearest regions.
+    fn plan_requests(&self, pieces: &[&Piece]) -> Vec<(ChunkSource, Vec<ChunkId>)> {
+        let mut by_partition: BTreeMap<PartitionId, Vec<ChunkId>> = BTreeMap::new();
+        for piece in pieces {
+            by_partition.entry(piece.partition).or_default().push(piece.id);
+        }
+        let peers = &self.replicator.peers;
+        let mut requests: BTreeMap<(RegionId, NodeId), (ChunkSource, Vec<ChunkId>)> = BTreeMap::new();
+        for (partition, ids) in by_partition {
+            let leaders = peers
+                .links()
+                .filter(|link| peers.is_responsive(link) && link.leads().contains(partition));
+            let mut connections: Vec<_> = leaders.filter_map(|link| link.outbound()).collect();
+            connections.sort_by_cached_key(|connection| connection.round_trip());
+            for connection in connections.into_iter().take(REGIONS_MAX) {
+                let node = (connection.peer().region, connection.peer().node);
+                let request = requests
+                    .entry(node)
+                    .or_insert_with(|| (ChunkSource::Link(connection), Vec::new()));
+                request.1.extend_from_slice(&ids);
+            }
+        }
+        requests.into_values().collect()
+    }
+}
+
+fn cost(probes: u64) -> Duration {
+    PROBE_COST * u32::try_from(probes).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,119 @@
+//! The missing chunks that wait for a download from one source.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::coordinator::chunk_replicator::ChunkSource;
+use crate::model::ids::PartitionId;
+use crate::model::limits;
+use crate::model::object::ChunkId;
+use crate::model::tick::Tick;
+use crate::model::transfer_window::TransferWindow;
+
+/// The sources that this node may use for some chunks of a partition.
+pub(super) struct PullPlan {
+    pub(super) partition: PartitionId,
+    /// Whether this node led the partition when it selected the sources.
+    pub(super) is_leader: bool,
+    /// The sources, in order of preference.
+    pub(super) sources: Vec<ChunkSource>,
+    /// Whether further sources are omitted, because the leader or a hub fetches from them.
+    pub(super) is_restricted: bool,
+}
+
+/// A missing chunk and the source to request it from.
+pub(super) struct Pull {
+    pub(super) id: ChunkId,
+    pub(super) plan: Arc<PullPlan>,
+    /// Index of the source that is expected to have the chunk.
+    first: usize,
+    failures: usize,
+}
+
+impl Pull {
+    pub(super) fn new(id: ChunkId, plan: &Arc<PullPlan>, first: usize) -> Self {
+        Self {
+            id,
+            plan: Arc::clone(plan),
+            first,
+            failures: 0,
+        }
+    }
+
+    pub(super) fn source(&self) -> &ChunkSource {
+        let sources = &self.plan.sources;
+        &sources[(self.first + self.failures) % sources.len()]
+    }
+
+    /// Switches to the next source. Returns `false` if all sources have failed.
+    pub(super) fn fail_over(&mut self) -> bool {
+        self.failures += 1;
+        self.failures < self.plan.sources.len()
+    }
+}
+
+/// The pulls from one source. Each source has its own queue, so a slow link delays no other link.
+#[derive(Default)]
+pub(super) struct PullQueue {
+    pub(super) waiting: VecDeque<Pull>,
+    pub(super) window: TransferWindow,
+    /// Number of requests in flight.
+    pub(super) in_flight: usize,
+    /// Time at which the source last supplied a chunk.
+    pub(super) delivered_at: Option<Tick>,
+    /// Number of chunks that are expected to fit in a response. References do not include sizes.
+    chunks_per_response: usize,
+}
+
+impl PullQueue {
+    /// Takes the chunks for the next request, if fewer than `limit` requests are in flight and the
+    /// window has room.
+    pub(super) fn next_request(&mut self, limit: usize) -> Option<Vec<Pull>> {
+        let size = self.window.size().min(limit);
+        if self.waiting.is_empty() || self.in_flight >= size {
+            return None;
+        }
+        // A short queue is spread over the window, in case its chunks are larger than expected.
+        let share = self.waiting.len().div_ceil(size - self.in_flight);
+        let count = share
+            .min(self.chunks_per_response)
+            .clamp(1, limits::PULL_CHUNKS_MAX);
+        self.in_flight += 1;
+        Some(self.waiting.drain(..count).collect())
+    }
+
+    /// Records a response with chunks of `average_bytes` that took `duration`.
+    pub(super) fn on_delivered(&mut self, average_bytes: usize, duration: Duration, now: Tick) {
+        self.chunks_per_response = limits::CHUNK_BYTES_MAX / average_bytes.max(1);
+        self.window.on_completed(duration);
+        self.delivered_at = Some(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_chunks_share_a_request_and_each_completion_frees_the_window() {
+        let plan = Arc::new(PullPlan {
+            partition: PartitionId(0),
+            is_leader: true,
+            sources: vec![ChunkSource::Packs],
+            is_restricted: false,
+        });
+        let mut queue = PullQueue::default();
+        let ids = (0..1000_u32).map(|number| ChunkId::in_default_scope(&number.to_be_bytes()));
+        queue.waiting.extend(ids.map(|id| Pull::new(id, &plan, 0)));
+        let sizes = |queue: &mut PullQueue| -> Vec<usize> {
+            std::iter::from_fn(|| queue.next_request(usize::MAX))
+                .map(|pulls| pulls.len())
+                .collect()
+        };
+        assert_eq!(sizes(&mut queue), [1; 4]);
+        queue.in_flight -= 1;
+        queue.on_delivered(32 * 1024, Duration::from_millis(100), Tick::default());
+        assert_eq!(sizes(&mut queue), [32; 2]);
+    }
+}

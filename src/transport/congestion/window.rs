@@ -1,0 +1,295 @@
+//! Sizes the congestion window as a multiple, the gain, of the bandwidth-delay product.
+//!
+//! The path model is that of BBR (Cardwell et al., 2016). BBR controls the pacing rate, but quinn
+//! derives that rate from the window, so this controller acts through the window alone. On a full
+//! link, the gain is then also the ratio of the loaded to the idle round-trip time.
+//!
+//! - The gain rests at [`CRUISE_GAIN`], which leaves most of the bottleneck's buffer to other flows.
+//! - The gain rises while no queue forms, and falls under heavy loss. Light loss is ignored.
+//! - A periodic *probe* raises the gain for one round to claim a share of a contended link.
+//! - A periodic *drain* lowers the gain to measure the round-trip time without Atoll's own queue.
+//!   The result includes the queue of competing flows, which therefore cannot starve Atoll.
+//!
+//! A *round* ends when a packet sent after its start is acknowledged.
+
+use std::time::{Duration, Instant};
+
+use super::bandwidth::Bandwidth;
+
+/// Approximate size of a full packet.
+const PACKET_BYTES: u64 = 1_450;
+/// Window of a new path, and the minimum for a lightly used path without heavy loss.
+pub(super) const INITIAL_BYTES: u64 = 32 * PACKET_BYTES;
+/// Added to every window, so that delayed acknowledgments cannot stall a slow path.
+const EXTRA_BYTES: u64 = 4 * PACKET_BYTES;
+
+/// Gain of a new path, which almost doubles the rate in each round. Also the highest gain.
+const STARTUP_GAIN: f64 = 2.0;
+/// Gain on a full link. The resulting queue keeps the link busy while a thread is descheduled.
+const CRUISE_GAIN: f64 = 1.1;
+/// Factor by which a probe tries to exceed the estimated bandwidth.
+const PROBE_FACTOR: f64 = 1.2;
+/// Highest gain of a probe. Bounds the queue that any number of connections build together.
+const PROBE_GAIN_MAX: f64 = 1.6;
+/// Gain during a drain. Also the lowest gain.
+const DRAIN_GAIN: f64 = 0.5;
+/// Factor applied to the gain after heavy loss.
+const BACKOFF: f64 = 0.87;
+/// Gain restored per round after heavy loss. Small, because the next overflow is near.
+const RECOVERY_STEP: f64 = 0.02;
+
+/// Ratio of the round-trip time to its base that indicates a queue.
+const QUEUE_RATIO: f64 = 1.05;
+/// Losing one byte per this many delivered bytes indicates a lossy path rather than congestion.
+const DELIVERED_PER_TOLERATED_LOSS: u64 = 20;
+/// Loss beyond that tolerance that counts as heavy. Fewer packets are often lost by chance.
+const HEAVY_LOSS_BYTES: u64 = 16 * PACKET_BYTES;
+
+/// Most that quinn sends between two checks of [`Window::may_skip_pacing`].
+const BATCH_BYTES: u64 = 10 * PACKET_BYTES;
+/// Longest scheduling delay that is made up for with a burst.
+const CATCH_UP_MAX: Duration = Duration::from_millis(25);
+
+/// Number of busy rounds from one probe to the next.
+const PROBE_CYCLE_ROUNDS: u64 = 8;
+/// Time between drains, each of which idles the link for about half a round trip.
+const DRAIN_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The acknowledgment of one packet.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Ack {
+    pub(super) now: Instant,
+    pub(super) sent: Instant,
+    pub(super) bytes: u64,
+    /// Whether the connection has run out of data to send.
+    pub(super) app_limited: bool,
+}
+
+/// Measurements over a span of time.
+#[derive(Debug, Clone, Copy)]
+struct Span {
+    start: Instant,
+    min_rtt: Duration,
+    acked_bytes: u64,
+    app_limited_bytes: u64,
+}
+
+impl Span {
+    fn new(start: Instant) -> Self {
+        Self {
+            start,
+            min_rtt: Duration::MAX,
+            acked_bytes: 0,
+            app_limited_bytes: 0,
+        }
+    }
+
+    fn record(&mut self, ack: Ack) {
+        self.min_rtt = self.min_rtt.min(ack.now - ack.sent);
+        self.acked_bytes += ack.bytes;
+        if ack.app_limited {
+            self.app_limited_bytes += ack.bytes;
+        }
+    }
+
+    /// Returns whether data was waiting to be sent for most of the span.
+    fn is_busy(&self) -> bool {
+        self.app_limited_bytes < self.acked_bytes / 2
+    }
+}
+
+/// The congestion window of one path.
+#[derive(Debug, Clone)]
+pub(super) struct Window {
+    bytes: u64,
+    /// Size that `bytes` approaches with each acknowledgment.
+    target_bytes: u64,
+    gain: f64,
+    bandwidth: Bandwidth,
+    /// Lowest round-trip time since the start of the last completed drain.
+    base_rtt: Duration,
+    round: Span,
+    /// Lowest round-trip time of the previous round, as a multiple of `base_rtt`.
+    delay_ratio: f64,
+    /// Number of consecutive busy rounds.
+    busy_rounds: u64,
+    /// The current drain, or the next if its start is in the future.
+    drain: Span,
+    /// Lost bytes that later deliveries have not offset.
+    excess_loss_bytes: u64,
+    last_backoff: Instant,
+    /// Bytes that acknowledgments have released for sending, but that are still waiting.
+    catch_up_bytes: u64,
+}
+
+impl Window {
+    /// Creates the window of a new path. Drains are aligned to the wall clock, `since_epoch`, so
+    /// that connections that share a bottleneck do not mistake each other's queue for distance.
+    pub(super) fn new(now: Instant, since_epoch: Duration) -> Self {
+        Self::starting(now, now + until_next_drain(since_epoch))
+    }
+
+    fn starting(now: Instant, next_drain: Instant) -> Self {
+        Self {
+            bytes: INITIAL_BYTES,
+            target_bytes: INITIAL_BYTES,
+            gain: STARTUP_GAIN,
+            bandwidth: Bandwidth::new(now),
+            base_rtt: Duration::MAX,
+            round: Span::new(now),
+            delay_ratio: 1.0,
+            busy_rounds: 0,
+            drain: Span::new(next_drain),
+            excess_loss_bytes: 0,
+            last_backoff: now,
+            catch_up_bytes: 0,
+        }
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns whether the sender has fallen behind its acknowledgments. quinn's pacer stores only
+    /// 2 ms of credit, so a sender that runs every 8 ms would otherwise lose most of its rate.
+    pub(super) fn may_skip_pacing(&self) -> bool {
+        self.catch_up_bytes >= BATCH_BYTES
+    }
+
+    pub(super) fn on_sent(&mut self, now: Instant, bytes: u64) {
+        self.catch_up_bytes = self.catch_up_bytes.saturating_sub(bytes);
+        self.bandwidth.on_sent(now, self.base_rtt);
+    }
+
+    pub(super) fn on_ack(&mut self, ack: Ack) {
+        self.base_rtt = self.base_rtt.min(ack.now - ack.sent);
+        self.round.record(ack);
+        if ack.sent >= self.drain.start {
+            self.drain.record(ack);
+        }
+        let tolerated_bytes = ack.bytes / DELIVERED_PER_TOLERATED_LOSS;
+        self.excess_loss_bytes = self.excess_loss_bytes.saturating_sub(tolerated_bytes);
+        if self.bandwidth.on_ack(ack.now, ack.sent, ack.bytes) {
+            self.on_sample(ack);
+        }
+        let previous_bytes = self.bytes;
+        if self.bytes > self.target_bytes {
+            // A window below the bytes in flight would block urgent streams, and in quinn also
+            // acknowledgments. Shrinking by less than was delivered keeps packets flowing.
+            self.bytes -= (self.bytes - self.target_bytes).min(ack.bytes * 2 / 3);
+        } else {
+            self.bytes = self.target_bytes.min(self.bytes + ack.bytes);
+        }
+        let released_bytes = ack.bytes + self.bytes - previous_bytes;
+        self.catch_up_bytes = if ack.app_limited {
+            0
+        } else {
+            self.catch_up_bytes + released_bytes
+        };
+    }
+
+    /// Completes a batch of acknowledgments.
+    pub(super) fn on_end_acks(&mut self, in_flight_bytes: u64) {
+        let free_bytes = self.bytes.saturating_sub(in_flight_bytes);
+        let burst_bytes = (self.bandwidth.bytes_per_second() * CATCH_UP_MAX.as_secs_f64()) as u64;
+        self.catch_up_bytes = self
+            .catch_up_bytes
+            .min(free_bytes)
+            .min(burst_bytes + INITIAL_BYTES);
+    }
+
+    pub(super) fn on_loss(&mut self, now: Instant, sent: Instant, bytes: u64) {
+        if sent > self.last_backoff {
+            self.excess_loss_bytes += bytes;
+        }
+        if self.excess_loss_bytes > HEAVY_LOSS_BYTES {
+            self.back_off(now, sent);
+        }
+        self.bytes -= self.bytes.saturating_sub(self.target_bytes).min(bytes);
+    }
+
+    /// Lowers the gain after heavy loss or an explicit congestion notification, unless the
+    /// affected packet was `sent` before the previous reduction.
+    pub(super) fn back_off(&mut self, now: Instant, sent: Instant) {
+        if sent > self.last_backoff {
+            self.last_backoff = now;
+            self.excess_loss_bytes = 0;
+            self.gain = (self.gain.min(CRUISE_GAIN) * BACKOFF).max(DRAIN_GAIN);
+        }
+    }
+
+    /// Discards the model after several round trips in which every packet was lost.
+    pub(super) fn on_outage(&mut self, now: Instant) {
+        *self = Self::starting(now, self.drain.start);
+    }
+
+    fn on_sample(&mut self, ack: Ack) {
+        if ack.sent >= self.round.start {
+            self.finish_round(ack.now);
+        }
+        if ack.sent - self.drain.start > self.drain_duration() {
+            self.base_rtt = self.drain.min_rtt;
+            self.drain = Span::new(ack.now + until_next_drain(ack.now - self.drain.start));
+        }
+        self.target_bytes = self.bytes_at(self.current_gain(ack.now));
+        if !self.is_saturated() && self.gain >= CRUISE_GAIN {
+            self.target_bytes = self.target_bytes.max(INITIAL_BYTES);
+        }
+    }
+
+    fn finish_round(&mut self, now: Instant) {
+        let round = std::mem::replace(&mut self.round, Span::new(now));
+        self.busy_rounds = if round.is_busy() { self.busy_rounds + 1 } else { 0 };
+        self.delay_ratio = round
+            .min_rtt
+            .div_duration_f64(self.base_rtt.max(Duration::from_micros(1)));
+        if self.gain < CRUISE_GAIN {
+            self.gain += RECOVERY_STEP;
+        } else if self.is_saturated() {
+            // Without a queue, either bandwidth is free or acknowledgments arrive in bursts.
+            // A larger window is the remedy for both.
+            let step = QUEUE_RATIO - self.delay_ratio;
+            if step > 0.0 || !self.bandwidth.is_growing() {
+                self.gain = (self.gain + step).clamp(CRUISE_GAIN, STARTUP_GAIN);
+            }
+        }
+        if self.is_saturated() {
+            self.bandwidth.expire_round();
+        }
+    }
+
+    fn current_gain(&self, now: Instant) -> f64 {
+        if self.gain >= STARTUP_GAIN || !self.is_saturated() {
+            self.gain
+        } else if now >= self.drain.start && now - self.drain.start < self.drain_duration() {
+            DRAIN_GAIN
+        } else if self.gain >= CRUISE_GAIN && self.busy_rounds.is_multiple_of(PROBE_CYCLE_ROUNDS) {
+            (PROBE_FACTOR * self.delay_ratio)
+                .min(PROBE_GAIN_MAX)
+                .max(self.gain)
+        } else {
+            self.gain
+        }
+    }
+
+    /// Returns whether measurements describe the path rather than the application. The packets
+    /// acknowledged in one round were sent in the round before, so both rounds must be busy.
+    fn is_saturated(&self) -> bool {
+        self.busy_rounds >= 2
+    }
+
+    fn drain_duration(&self) -> Duration {
+        self.base_rtt * 5 / 4
+    }
+
+    fn bytes_at(&self, gain: f64) -> u64 {
+        let product = self.bandwidth.bytes_per_second() * self.base_rtt.as_secs_f64();
+        (gain * product) as u64 + EXTRA_BYTES
+    }
+}
+
+/// Returns the time until the next drain, given the time since any earlier drain.
+fn until_next_drain(elapsed: Duration) -> Duration {
+    let phase = elapsed.as_nanos() % DRAIN_INTERVAL.as_nanos();
+    DRAIN_INTERVAL - Duration::from_nanos(phase as u64)
+}

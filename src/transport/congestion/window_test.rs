@@ -1,0 +1,89 @@
+//! Tests the congestion window on a simulated bottleneck, in virtual time.
+
+use std::time::Duration;
+
+use super::test_path::Path;
+
+fn saturated(mut path: Path) -> Path {
+    path.add_atoll();
+    path.run(3);
+    path
+}
+
+#[test]
+fn fills_lossy_links_with_a_short_queue() {
+    for (rtt_ms, mbit, loss) in [
+        (100, 300.0, 0.001),
+        (200, 100.0, 0.01),
+        (100, 20.0, 0.03),
+        (50, 10.0, 0.0),
+    ] {
+        let outcome = saturated(Path::new(rtt_ms, mbit, loss)).run(4);
+        assert!(outcome.utilization() > 0.95, "{mbit}: {outcome:?}");
+        assert!(outcome.peak_delay < 2.0, "{mbit}: {outcome:?}");
+    }
+}
+
+#[test]
+fn shares_the_link_with_reno() {
+    for connections in [1, 3, 9] {
+        let mut path = Path::new(100, 50.0, 0.0);
+        (0..connections).for_each(|_| path.add_atoll());
+        path.run(7);
+        path.add_reno();
+        let outcome = path.run(30);
+        assert!((0.2..0.7).contains(&outcome.shares[connections]), "{outcome:?}");
+    }
+}
+
+#[test]
+fn late_connection_receives_a_share() {
+    let mut path = saturated(Path::new(100, 50.0, 0.0));
+    path.add_atoll();
+    let outcome = path.run(10);
+    assert!(outcome.shares.iter().all(|share| *share > 0.25), "{outcome:?}");
+}
+
+#[test]
+fn shallow_buffer_keeps_loss_within_the_tolerance() {
+    let mut path = Path::new(100, 50.0, 0.0);
+    path.buffer = Duration::from_millis(10);
+    let outcome = saturated(path).run(10);
+    assert!(outcome.utilization() > 0.85 && outcome.loss < 0.05, "{outcome:?}");
+}
+
+#[test]
+fn rarely_scheduled_sender_fills_the_link() {
+    let mut path = Path::new(100, 100.0, 0.0);
+    path.wake_interval_ms = 10;
+    let outcome = saturated(path).run(4);
+    assert!(outcome.utilization() > 0.9, "{outcome:?}");
+}
+
+#[test]
+fn adapts_to_route_changes() {
+    for (rtt_ms, mbit) in [(250, 20.0), (40, 20.0), (100, 5.0), (100, 60.0)] {
+        let mut path = saturated(Path::new(100, 20.0, 0.0));
+        path.rtt = Duration::from_millis(rtt_ms);
+        path.mbit = mbit;
+        path.run(8);
+        let outcome = path.run(3);
+        assert!(
+            outcome.utilization() > 0.9 && outcome.peak_delay < 1.8,
+            "{rtt_ms} ms, {mbit}: {outcome:?}"
+        );
+    }
+}
+
+#[test]
+fn resumes_at_full_rate_after_idle_period() {
+    let mut path = saturated(Path::new(100, 50.0, 0.0));
+    path.is_idle = true;
+    path.run(20);
+    path.is_idle = false;
+    let outcome = path.run(1);
+    assert!(
+        outcome.utilization() > 0.85 && outcome.loss < 0.001,
+        "{outcome:?}"
+    );
+}

@@ -249,11 +249,12 @@ def tcp(deployment, congestion_control):
     yield Finding(f"TCP keeps {share:.0%}", share >= TCP_SHARE_MIN or deployment.link.loss_percent > 0)
 
 
-def cap(deployment):
-    transfer, mbit = Transfer(deployment), round(deployment.link.mbit / 3)
-    deployment.run(deployment.source, f"atoll link cap target {mbit}")
-    yield from transfer.measure_objects(share_min=0)
-    error = transfer.wire_mbit / mbit - 1
+def measure_capped(transfer, **options):
+    mbit = round(transfer.link.mbit / 3)
+    transfer.deployment.run(transfer.source, f"atoll link cap target {mbit}")
+    yield from transfer.measure_objects(share_min=LINK_SHARE_MIN / 3, **options)
+    # The cap includes the packets that the link drops.
+    error = transfer.wire_mbit / (1 - transfer.link.loss_percent / 100) / mbit - 1
     yield Finding(f"{error:+.1%} from the cap of {mbit} Mbit/s", abs(error) <= CAP_ERROR_MAX)
 
 
@@ -278,5 +279,5 @@ SCENARIOS = {
     "tcp-reno": partial(tcp, congestion_control=b"reno"),
     "tcp-cubic": partial(tcp, congestion_control=b"cubic"),
     "tcp-bbr": partial(tcp, congestion_control=b"bbr"),
-    "cap": cap,
+    "cap": partial(quorum, measure=measure_capped),
 }

@@ -177,11 +177,11 @@ impl Fabric {
         Arc::clone(self.lock().caps.entry(site).or_default())
     }
 
-    /// Returns the bytes that the nodes of one region have sent to another region under a cap.
-    pub fn capped_bytes(&self, from: RegionId, to: RegionId) -> u64 {
+    /// Returns the bytes that the nodes of one region have sent to another region.
+    pub fn sent_bytes(&self, from: RegionId, to: RegionId) -> u64 {
         let state = self.lock();
         let senders = state.caps.iter().filter(|(site, _)| site.region == from);
-        senders.map(|(_, caps)| caps.of(to).counted_bytes()).sum()
+        senders.map(|(_, caps)| caps.of(to).sent_bytes()).sum()
     }
 
     pub fn identity(&self, site: Site) -> PeerIdentity {
@@ -305,8 +305,8 @@ impl Network for SimNetwork {
         self.fabric.caps(self.site).replace(caps);
     }
 
-    fn capped_bytes(&self, region: RegionId) -> u64 {
-        self.fabric.caps(self.site).of(region).counted_bytes()
+    fn sent_bytes(&self, region: RegionId) -> u64 {
+        self.fabric.caps(self.site).of(region).sent_bytes()
     }
 
     async fn shutdown(&self) {

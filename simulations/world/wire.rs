@@ -460,7 +460,9 @@ impl FrameSender for Sender {
         let mut unsent = frame.len();
         while unsent > 0 {
             self.handle.check()?;
-            unsent -= cap.admit(self.priority, unsent).await;
+            let admitted = cap.admit(self.priority, unsent).await;
+            cap.record_sent(admitted as u64);
+            unsent -= admitted;
             if unsent > 0 {
                 self.on_sliced(frame.len() - unsent);
             }

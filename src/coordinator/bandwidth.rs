@@ -98,7 +98,7 @@ async fn query_usage(raft: &RaftHandles, node: NodeId) -> Option<UsageReport> {
 struct ShareWorker {
     bandwidth: Arc<Bandwidth>,
     network: Arc<dyn Network>,
-    /// The values of [`Network::capped_bytes`] at `measured_at`.
+    /// The values of [`Network::sent_bytes`] at `measured_at`.
     sent_bytes: BTreeMap<RegionId, u64>,
     measured_at: Instant,
 }
@@ -108,9 +108,10 @@ impl ShareWorker {
         let elapsed = std::mem::replace(&mut self.measured_at, Instant::now()).elapsed();
         let mut shares = self.bandwidth.shares.lock();
         shares.retain(|region, _| caps.contains_key(region));
+        self.sent_bytes.retain(|region, _| caps.contains_key(region));
         let mut limits = BandwidthCaps::new();
         for (region, cap) in caps {
-            let total = self.network.capped_bytes(region);
+            let total = self.network.sent_bytes(region);
             let previous = self.sent_bytes.insert(region, total).unwrap_or(total);
             let usage = |report: &UsageReport| report.get(&region).copied().unwrap_or_default();
             let others: Vec<_> = reports.iter().map(|report| report.as_ref().map(usage)).collect();

@@ -2,7 +2,8 @@
 //!
 //! Every node computes its max-min fair share from the recent usage of all nodes. An idle node may
 //! start sending at once, so the region can briefly exceed the cap. That excess becomes a debt,
-//! which lowers all shares until it is repaid. All rates are in bytes per second.
+//! which lowers all shares until it is repaid. Usage is measured on the wire, so the debt also makes
+//! room for headers, retransmissions and acknowledgments. All rates are in bytes per second.
 
 use std::time::Duration;
 
@@ -47,9 +48,6 @@ impl Share {
         elapsed: Duration,
         others: &[Option<LinkUsage>],
     ) -> u64 {
-        if others.is_empty() {
-            return cap;
-        }
         let elapsed_ms = (elapsed.as_millis() as u64).max(1);
         let rate = sent_bytes.saturating_mul(1000) / elapsed_ms;
         let is_limited = rate >= self.limit / 10 * 9;
@@ -123,6 +121,16 @@ mod tests {
             let bursty = utilization(nodes, |node, round| busy(node == 0 || (node + round) % 3 == 0));
             assert!(bursty <= 105, "{bursty}");
         }
+    }
+
+    #[test]
+    fn overhead_on_the_wire_counts_toward_the_cap() {
+        let mut share = Share::default();
+        let mut wire_rate = 0;
+        for _ in 0..3 * ROUNDS_PER_SECOND {
+            wire_rate = share.update(CAP, wire_rate / ROUNDS_PER_SECOND, ROUND, &[]) * 13 / 10;
+        }
+        assert!(wire_rate.abs_diff(CAP) < CAP / 50, "{wire_rate}");
     }
 
     #[test]

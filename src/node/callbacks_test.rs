@@ -1,6 +1,7 @@
 //! Tests replication with nodes that cannot be dialed, and around links that are missing.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 
@@ -23,7 +24,8 @@ impl Network for Firewalled {
             .iter()
             .any(|region| *region == target.region.as_str())
         {
-            return std::future::pending().await;
+            tokio::time::sleep(Duration::from_millis(1200)).await;
+            return Err(LinkError::TimedOut);
         }
         self.inner.dial(target).await
     }
@@ -66,7 +68,13 @@ async fn site_behind_nat_replicates_in_both_directions_from_any_address() {
     let builder = behind_nat(&["eu"]).region("eu", 1).region("us", 1);
     let mut cluster = Box::pin(builder.start_with_bucket()).await;
     assert_object_replicates(&cluster[1], &cluster[0], "before").await;
-    // The node restarts on another port.
+    let reports_callback = async |node: &ClusterNode| {
+        let status = node.request_ok("GET /v1/cluster/status", "").await.json();
+        status["peers"][0]["last_error"].to_string().contains("callback")
+    };
+    until(async || reports_callback(&cluster[1]).await).await;
+    assert!(!reports_callback(&cluster[0]).await);
+    // The node restarts on another port (ntop/n2n#103).
     cluster.stop_node("eu-1").await;
     cluster.start_nodes(&["eu-1"]).await;
     assert_object_replicates(&cluster[1], &cluster[0], "in").await;

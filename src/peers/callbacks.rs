@@ -4,7 +4,7 @@
 //! then dials this node and repeats the message on the new connection. From then on, both nodes treat
 //! that connection as if this node had dialed it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,11 +19,14 @@ use crate::peers::error::{ConnectionError, HANDSHAKE_TIMEOUT};
 use crate::peers::serve::Listener;
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::link::{CloseCode, Connection, DialTarget, LinkError, Network, Stream};
+use crate::topology::link::Link;
 use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Introduction, Message};
 
 /// Head start of the direct dial, which takes two round trips if the peer can be dialed.
 const CALLBACK_DELAY: Duration = Duration::from_secs(1);
+/// Interval between checks of whether a peer that has called back can be dialed again.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent dials on behalf of one peer. A hub needs a connection per tunnel.
 const DIALS_MAX: usize = 32;
 
@@ -36,6 +39,8 @@ pub(super) struct Callbacks {
     inbound: Mutex<BTreeMap<PeerNode, Weak<dyn Connection>>>,
     /// The pending requests, oldest first. Connections from the same node are interchangeable.
     waiters: Mutex<Vec<Waiter>>,
+    /// The nodes that have called back since their last successful probe.
+    callers: Mutex<BTreeSet<PeerNode>>,
 }
 
 impl Callbacks {
@@ -44,6 +49,7 @@ impl Callbacks {
             network,
             inbound: Mutex::default(),
             waiters: Mutex::default(),
+            callers: Mutex::default(),
         }
     }
 
@@ -95,8 +101,31 @@ impl Callbacks {
             result = timeout(HANDSHAKE_TIMEOUT, exchange) => result.ok().flatten()?,
             _ = inbound.closed() => return None,
         };
-        tracing::info!(node = %peer.node, address = %target.address, "peer cannot be dialed and has called back");
+        tracing::info!(node = %peer.node, address = %target.address, "peer has called back");
+        self.callers.lock().insert(peer);
         Some(connection)
+    }
+
+    /// Reports in the link's status why a peer that has called back cannot be dialed, until a dial
+    /// succeeds. The callback alone is no evidence, because it can overtake a dial after an outage.
+    pub(super) async fn probe(&self, link: &Link) {
+        if !self.callers.lock().contains(&link.peer()) {
+            return;
+        }
+        loop {
+            match self.network.dial(link.target()).await {
+                Ok(connection) => {
+                    connection.close(CloseCode::Done, "the address is reachable");
+                    self.callers.lock().remove(&link.peer());
+                    link.set_dial_error(None);
+                    return;
+                }
+                Err(error) => link.set_dial_error(Some(format!(
+                    "connected by callback, which is normal if the peer is behind NAT; {error}"
+                ))),
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
     }
 
     fn add_waiter(&self, peer: PeerNode) -> oneshot::Receiver<Arc<dyn Connection>> {

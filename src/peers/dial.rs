@@ -7,6 +7,7 @@
 //! - A dial attempt that started while the peer was down is waiting to retransmit.
 //! - The old connection has not timed out yet. A killed process does not close its connections.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -229,10 +230,21 @@ impl Dialer {
             result = self.peer.run(&connection) => result,
             result = callbacks::serve(&self.listener, &self.target, connection.as_ref()) => result,
             never = pushing_lists => Ok(never),
+            never = Box::pin(self.probe_address()) => Ok(never),
         };
         let Err(error) = result;
         guard.error = error.with_close_reason(connection.as_ref()).await;
         guard.error.is_paused_by_peer()
+    }
+
+    /// Keeps the status of a link that depends on callbacks up to date.
+    async fn probe_address(&self) -> Infallible {
+        if let (Some(table), None) = (&self.handshaker.regions, &self.tunnels)
+            && let Some(link) = table.peers.link(&self.node())
+        {
+            self.listener.callbacks.probe(link).await;
+        }
+        std::future::pending().await
     }
 
     /// Reports a lost connection or a failed connection attempt.

@@ -220,7 +220,7 @@ impl std::ops::AddAssign for Traffic {
     }
 }
 
-/// Maximum bytes per second, including packet headers, that a node sends to each neighbor region.
+/// Maximum bytes of stream data per second that a node sends to each neighbor region.
 pub type BandwidthCaps = BTreeMap<RegionId, NonZeroU64>;
 
 /// An authenticated connection to one node.
@@ -273,8 +273,8 @@ pub trait Network: Send + Sync + 'static {
     /// Replaces all bandwidth caps. All current and future connections to a region share its cap.
     fn set_bandwidth_caps(&self, _caps: &BandwidthCaps) {}
 
-    /// Returns the total bytes that have counted toward the cap of a region. Never decreases.
-    fn capped_bytes(&self, _region: RegionId) -> u64 {
+    /// Returns the total size of the packets sent to a region, including headers. Never decreases.
+    fn sent_bytes(&self, _region: RegionId) -> u64 {
         0
     }
 

@@ -92,6 +92,8 @@ struct Inner {
     inbound: Vec<(u64, Arc<dyn Connection>)>,
     next_inbound_id: u64,
     last_error: Option<String>,
+    /// The reason that the outbound connection needed a callback.
+    dial_error: Option<String>,
     quarantine: Option<Quarantine>,
     /// Whether the shipper found that the next entries to ship are no longer in the log.
     needs_resync: bool,
@@ -169,6 +171,7 @@ impl Link {
             inbound: Vec::new(),
             next_inbound_id: 0,
             last_error: None,
+            dial_error: None,
             quarantine: None,
             needs_resync: false,
             watermarks: vec![VersionVector::new(); usize::from(partitions.get())],
@@ -243,6 +246,11 @@ impl Link {
         inner.is_paused_by_peer = is_paused_by_peer;
     }
 
+    /// Sets or clears the reason that the outbound connection needed a callback.
+    pub fn set_dial_error(&self, error: Option<String>) {
+        self.inner.lock().dial_error = error;
+    }
+
     /// Sets or clears the outbound connection. A new connection clears the last error.
     pub fn set_outbound(&self, connection: Option<Arc<dyn Connection>>) {
         let mut inner = self.inner.lock();
@@ -254,6 +262,7 @@ impl Link {
         if let Some(closed) = std::mem::replace(&mut inner.outbound, connection) {
             inner.past_traffic += closed.traffic();
             inner.stable_since = None;
+            inner.dial_error = None;
         }
     }
 
@@ -533,6 +542,7 @@ impl Inner {
             .map(|quarantine| quarantine.reason.as_str())
             .or(self.last_error.as_deref())
             .or(self.has_auth_key_mismatch.then_some(AUTH_KEY_MISMATCH))
+            .or(self.dial_error.as_deref())
     }
 }
 

@@ -3,10 +3,13 @@
 //! A cap is a schedule in which each slice of a frame reserves the time that it takes at the capped
 //! rate. Slices of higher priority may be sent ahead of their time. They therefore overtake other
 //! data and receive most of the rate, but lower priorities still make progress.
+//!
+//! The schedule covers only stream data. [`Cap::sent_bytes`] measures the traffic on the wire, and
+//! `model::bandwidth` lowers the rate by the difference.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -15,19 +18,16 @@ use tokio::time::{Instant, sleep};
 use crate::model::ids::RegionId;
 use crate::ports::link::{BandwidthCaps, Priority};
 
+use super::link::Link;
+
 /// Stream data that fits into one packet.
-const PACKET_PAYLOAD_BYTES: usize = 1_400;
-/// IP, UDP and QUIC overhead of one packet.
-const PACKET_OVERHEAD_BYTES: usize = 60;
+const SLICE_BYTES_MIN: u64 = 1_400;
 /// Slices last 5 ms, which keeps traffic smooth without frequent timers.
 const SLICES_PER_SECOND: u64 = 200;
 /// Unused time that remains available, so that a late timer does not lower the rate.
 const CREDIT_MAX: Duration = Duration::from_millis(50);
-/// Time by which each priority may run ahead of the next lower priority.
-const LEAD: Duration = Duration::from_millis(40);
-/// Length of the schedule beyond which control frames are not counted. Other data therefore keeps
-/// moving even if heartbeats alone exceed the cap.
-const CONTROL_DEBT_MAX: Duration = Duration::from_millis(250);
+/// Number of slices by which each priority may run ahead of the next lower priority.
+const LEAD_SLICES: u64 = 8;
 
 /// The caps of an endpoint, one per peer region.
 #[derive(Default)]
@@ -60,7 +60,9 @@ impl Caps {
 pub struct Cap {
     /// Zero if the rate is unlimited.
     bytes_per_second: AtomicU64,
-    counted_bytes: AtomicU64,
+    sent_bytes: AtomicU64,
+    /// The connections to the region, each with the bytes that `sent_bytes` already includes.
+    links: Mutex<Vec<(Weak<Link>, u64)>>,
     reserved_until: Mutex<Option<Instant>>,
     /// One queue per delayed priority. Only the first stream in a queue holds a reservation, so
     /// the number of bulk streams does not affect the delay of other data.
@@ -70,15 +72,7 @@ pub struct Cap {
 impl Cap {
     /// Waits until a slice of `bytes` may be sent, and returns the length of that slice.
     pub async fn admit(&self, priority: Priority, bytes: usize) -> usize {
-        let Some(rate) = self.rate() else {
-            return bytes;
-        };
-        if priority == Priority::Control {
-            let horizon = Instant::now() + CONTROL_DEBT_MAX;
-            let is_overdrawn = self.reserved_until.lock().is_some_and(|time| time > horizon);
-            if !is_overdrawn {
-                self.reserve(bytes, rate);
-            }
+        if priority == Priority::Control || self.rate().is_none() {
             return bytes;
         }
         let _first = self.queues[priority as usize].lock().await;
@@ -86,19 +80,39 @@ impl Cap {
         let Some(rate) = self.rate() else {
             return bytes;
         };
-        let slice_bytes = bytes.min(PACKET_PAYLOAD_BYTES.max((rate / SLICES_PER_SECOND) as usize));
-        let delay = self
-            .reserve(slice_bytes, rate)
-            .saturating_sub(LEAD * priority as u32);
+        let slice_bytes_max = SLICE_BYTES_MIN.max(rate / SLICES_PER_SECOND);
+        let slice_bytes = bytes.min(slice_bytes_max as usize);
+        let lead = transfer_time(priority as u64 * LEAD_SLICES * slice_bytes_max, rate);
+        let delay = self.reserve(slice_bytes, rate).saturating_sub(lead);
         if !delay.is_zero() {
             sleep(delay).await;
         }
         slice_bytes
     }
 
-    /// Returns the total bytes, including packet headers, that were admitted while a cap was set.
-    pub fn counted_bytes(&self) -> u64 {
-        self.counted_bytes.load(Ordering::Relaxed)
+    /// Includes the packets of a connection in [`Self::sent_bytes`].
+    pub(super) fn track(&self, link: &Arc<Link>) {
+        let mut links = self.links.lock();
+        links.retain(|(link, _)| link.strong_count() > 0);
+        links.push((Arc::downgrade(link), 0));
+    }
+
+    /// Adds traffic to [`Self::sent_bytes`].
+    pub fn record_sent(&self, bytes: u64) {
+        self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the total size of the packets sent to the region. Omits the last packets of any
+    /// connection that was dropped since the previous call.
+    pub fn sent_bytes(&self) -> u64 {
+        for (link, recorded) in self.links.lock().iter_mut() {
+            if let Some(link) = link.upgrade() {
+                let total = link.wire_bytes();
+                self.record_sent(total.saturating_sub(*recorded));
+                *recorded = total;
+            }
+        }
+        self.sent_bytes.load(Ordering::Relaxed)
     }
 
     fn rate(&self) -> Option<u64> {
@@ -108,15 +122,17 @@ impl Cap {
 
     /// Appends `bytes` to the schedule and returns the time until they are due.
     fn reserve(&self, bytes: usize, rate: u64) -> Duration {
-        let wire_bytes = bytes + bytes.div_ceil(PACKET_PAYLOAD_BYTES) * PACKET_OVERHEAD_BYTES;
-        self.counted_bytes.fetch_add(wire_bytes as u64, Ordering::Relaxed);
         let now = Instant::now();
         let earliest = now.checked_sub(CREDIT_MAX).unwrap_or(now);
         let mut reserved_until = self.reserved_until.lock();
         let start = reserved_until.map_or(now, |time| time.max(earliest));
-        *reserved_until = Some(start + Duration::from_secs_f64(wire_bytes as f64 / rate as f64));
+        *reserved_until = Some(start + transfer_time(bytes as u64, rate));
         start.saturating_duration_since(now)
     }
+}
+
+fn transfer_time(bytes: u64, rate: u64) -> Duration {
+    Duration::from_secs_f64(bytes as f64 / rate as f64)
 }
 
 #[cfg(test)]
@@ -160,7 +176,7 @@ mod tests {
             sleep(Duration::from_secs(1)).await;
             let [background, foreground] = take();
             assert!(
-                (rate * 9 / 10..=rate).contains(&(background + foreground)),
+                (rate * 95 / 100..=rate * 105 / 100).contains(&(background + foreground)),
                 "{rate}"
             );
             assert!((1..foreground / 3).contains(&background), "{rate}");
@@ -169,7 +185,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn small_frames_are_not_delayed_by_lower_priorities() {
-        let cap = set(&Caps::default(), 125_000);
+        // One node's share of 1 Mbit/s in a region of nine nodes.
+        let cap = set(&Caps::default(), 14_000);
         saturate(&cap, Priority::Background);
         for (bulk, urgent) in [
             (Priority::Foreground, Priority::Normal),

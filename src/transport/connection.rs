@@ -36,11 +36,11 @@ impl QuicConnection {
             Ok(peer)
         });
         match verified {
-            Ok(peer) => Ok(Self {
-                link,
-                cap: caps.of(peer.region),
-                peer,
-            }),
+            Ok(peer) => {
+                let cap = caps.of(peer.region);
+                cap.track(&link);
+                Ok(Self { link, peer, cap })
+            }
             Err(reason) => {
                 link.close(CloseCode::Rejected, &reason);
                 Err(LinkError::Handshake(reason))

@@ -1,11 +1,12 @@
 //! Dials peers: resolves the address, connects, and verifies that the peer is the intended node.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::{ConnectError, Endpoint, VarInt};
-use tokio::time::{Instant, timeout, timeout_at};
+use parking_lot::Mutex;
+use quinn::{ConnectError, Connecting, Endpoint, EndpointConfig, VarInt};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::model::ids::ClusterName;
 use crate::model::limits;
@@ -17,11 +18,18 @@ use super::certificates::NodeName;
 use super::connection::QuicConnection;
 use super::permits::HandshakePermits;
 use super::reasons::link_error;
+use super::socket::resize_buffers;
 use super::trust::Trust;
+
+/// Time after which a dial to another region also tries a new source port. Allows for one lost
+/// packet, which is retransmitted after a second.
+const NEW_PORT_DELAY: Duration = Duration::from_secs(2);
 
 /// State shared by all dials from an endpoint.
 pub(super) struct Dialer {
     pub(super) endpoint: Endpoint,
+    /// Endpoints on ephemeral ports, with one outgoing connection each.
+    pub(super) ephemeral: Mutex<Vec<Endpoint>>,
     /// The local certificate and the trusted CAs.
     pub(super) trust: Arc<Trust>,
     /// The cluster that a peer's certificate must name.
@@ -102,7 +110,17 @@ impl Dialer {
             )),
             other => other,
         };
-        let connection = connecting.await.map_err(|error| map_error(&error))?;
+        let from_new_port = async {
+            sleep(NEW_PORT_DELAY).await;
+            Some(self.connect_from_new_port(address, &name)?.await)
+        };
+        let is_remote = target.region != self.trust.identity().region;
+        let connected = tokio::select! {
+            biased;
+            connected = connecting => connected,
+            Some(connected) = from_new_port, if is_remote => connected,
+        };
+        let connection = connected.map_err(|error| map_error(&error))?;
         // Wait for the peer to confirm that it verified our certificate (see `accept`). No further
         // unidirectional streams are needed.
         connection.accept_uni().await.map_err(|error| map_error(&error))?;
@@ -111,6 +129,30 @@ impl Dialer {
         confirm_cluster(&connection, self.cluster)?;
         confirm_target(&connection, target)?;
         Ok(Arc::new(connection))
+    }
+
+    /// Starts a handshake from an ephemeral port, if one is available. After an address change, a NAT
+    /// router can keep the obsolete mapping of the usual port for as long as that port sends packets.
+    fn connect_from_new_port(&self, address: SocketAddr, name: &NodeName) -> Option<Connecting> {
+        let mut local = self.endpoint.local_addr().ok()?;
+        local.set_port(0);
+        let socket = UdpSocket::bind(local).ok()?;
+        // Any shortfall was reported for the main socket.
+        let _ = resize_buffers(&socket);
+        let runtime = quinn::default_runtime()?;
+        let endpoint = Endpoint::new(EndpointConfig::default(), None, socket, runtime).ok()?;
+        let connecting = endpoint.connect_with(self.trust.client(), address, &name.dns_name());
+        let mut ephemeral = self.ephemeral.lock();
+        ephemeral.retain(|endpoint| endpoint.open_connections() > 0);
+        ephemeral.push(endpoint);
+        connecting.ok()
+    }
+
+    /// Returns all endpoints that may have connections.
+    pub(super) fn endpoints(&self) -> Vec<Endpoint> {
+        let mut endpoints = self.ephemeral.lock().clone();
+        endpoints.push(self.endpoint.clone());
+        endpoints
     }
 
     fn timeout_message(&self, address: SocketAddr) -> String {

@@ -9,6 +9,10 @@ use crate::ports::link::{CloseCode, LinkError};
 use super::reasons::{link_error, truncate_reason};
 use super::send_buffer::SendBuffer;
 
+/// Size of the IP and UDP headers of a datagram.
+const IPV4_HEADER_BYTES: u64 = 28;
+const IPV6_HEADER_BYTES: u64 = 48;
+
 /// A QUIC connection and, if this node closed it, the reason. Streams share this handle so that
 /// they can close the connection on a protocol violation.
 pub(super) struct Link {
@@ -35,6 +39,18 @@ impl Link {
             self.connection
                 .close(VarInt::from_u32(code.number()), reason.as_bytes());
         }
+    }
+
+    /// Returns the total size of the IP packets sent, including retransmissions and ACKs.
+    pub(super) fn wire_bytes(&self) -> u64 {
+        let is_ipv4 = self.connection.remote_address().ip().to_canonical().is_ipv4();
+        let header_bytes = if is_ipv4 {
+            IPV4_HEADER_BYTES
+        } else {
+            IPV6_HEADER_BYTES
+        };
+        let sent = self.connection.stats().udp_tx;
+        sent.bytes + sent.datagrams * header_bytes
     }
 
     pub(super) fn is_closed(&self) -> bool {

@@ -1,4 +1,4 @@
-//! A node's QUIC endpoint: one UDP socket for all links in both directions.
+//! A node's QUIC endpoint: one UDP socket for all links, unless a dial needs a new source port.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -94,6 +94,7 @@ impl QuicNetwork {
         Ok(Self {
             dialer: Dialer {
                 endpoint,
+                ephemeral: parking_lot::Mutex::default(),
                 trust,
                 cluster,
                 timeout: config.dial_timeout,
@@ -162,10 +163,12 @@ impl QuicNetwork {
     fn close(&self) {
         self.stopped.cancel();
         self.supervisor.cancel();
-        self.dialer.endpoint.close(
-            VarInt::from_u32(CloseCode::Done.number()),
-            b"the node is shutting down",
-        );
+        for endpoint in self.dialer.endpoints() {
+            endpoint.close(
+                VarInt::from_u32(CloseCode::Done.number()),
+                b"the node is shutting down",
+            );
+        }
     }
 }
 
@@ -191,8 +194,8 @@ impl Network for QuicNetwork {
         }
     }
 
-    fn capped_bytes(&self, region: RegionId) -> u64 {
-        self.dialer.caps.of(region).counted_bytes()
+    fn sent_bytes(&self, region: RegionId) -> u64 {
+        self.dialer.caps.of(region).sent_bytes()
     }
 
     fn set_bandwidth_caps(&self, caps: &BandwidthCaps) {
@@ -208,7 +211,10 @@ impl Network for QuicNetwork {
         // The activities hold the endpoint, which keeps the port bound.
         self.supervisor.stop().await;
         // Peers that are not notified in time detect the close through their idle timeout.
-        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.dialer.endpoint.wait_idle()).await;
+        let deadline = tokio::time::Instant::now() + SHUTDOWN_TIMEOUT;
+        for endpoint in self.dialer.endpoints() {
+            let _ = tokio::time::timeout_at(deadline, endpoint.wait_idle()).await;
+        }
         if let Err(error) = self.release_port() {
             tracing::warn!(%error, address = %self.local_address, "cannot release the QUIC port until all connections have drained");
         }

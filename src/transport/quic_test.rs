@@ -364,5 +364,37 @@ async fn cap_slices_frames_on_dialed_and_accepted_connections() {
         within(sender.send(Bytes::new())).await.unwrap();
         assert_eq!(within(receiver.receive()).await, Ok(Some(frame.clone())));
         assert_eq!(within(receiver.receive()).await, Ok(Some(Bytes::new())));
+        let header_bytes = local.network.sent_bytes(remote.target.region) - frame.len() as u64;
+        assert!(header_bytes > 10_000, "{header_bytes}");
     }
+}
+
+/// A router can keep an obsolete mapping for as long as a port sends packets (slackhq/nebula#889).
+#[tokio::test]
+async fn dial_escapes_a_stale_nat_mapping() {
+    let cluster = cluster();
+    let site = cluster.bind("eu", "eu-1");
+    let hub = cluster.bind("us", "us-1");
+    let router = tokio::net::UdpSocket::bind(LOOPBACK).await.unwrap();
+    let mut target = dial_target(&hub);
+    target.address = router.local_addr().unwrap().to_string();
+    let stale = site.local_address();
+    let outside = hub.local_address();
+    tokio::spawn(async move {
+        let mut packet = vec![0; 2000];
+        let mut inside = stale;
+        while let Ok((length, from)) = router.recv_from(&mut packet).await {
+            if from == outside {
+                router.send_to(&packet[..length], inside).await.unwrap();
+            } else if from != stale {
+                inside = from;
+                router.send_to(&packet[..length], outside).await.unwrap();
+            }
+        }
+    });
+    let _dialed = within(site.dial(&target)).await.unwrap();
+    let accepted = within(hub.accept()).await.unwrap();
+    site.shutdown().await;
+    let error = within(accepted.closed()).await;
+    assert!(matches!(error, LinkError::ClosedByPeer { .. }), "{error}");
 }

@@ -17,14 +17,18 @@ const REQUESTED_BYTES: usize = 8 * 1024 * 1024;
 /// uses half of the reported size for bookkeeping.
 const ADEQUATE_BYTES: usize = 2 * 1024 * 1024;
 
-/// Enlarges both buffers as far as the kernel allows. Logs and returns any shortfall.
-pub(super) fn enlarge_buffers(socket: &UdpSocket) -> Option<Condition> {
-    let granted = UdpSocketState::new(socket.into()).and_then(|state| {
+/// Enlarges both buffers as far as the kernel allows, and returns the size of the receive buffer.
+pub(super) fn resize_buffers(socket: &UdpSocket) -> io::Result<usize> {
+    UdpSocketState::new(socket.into()).and_then(|state| {
         request(|bytes| state.set_send_buffer_size(socket.into(), bytes));
         request(|bytes| state.set_recv_buffer_size(socket.into(), bytes));
         state.recv_buffer_size(socket.into())
-    });
-    let condition = warning(granted)?;
+    })
+}
+
+/// Like [`resize_buffers`], but logs and returns any shortfall.
+pub(super) fn enlarge_buffers(socket: &UdpSocket) -> Option<Condition> {
+    let condition = warning(resize_buffers(socket))?;
     // Most hosts have a low limit, which does not matter to a development cluster.
     if socket
         .local_addr()

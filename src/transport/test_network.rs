@@ -49,8 +49,8 @@ impl Network for ResolvingNetwork {
         self.quic.accept().await
     }
 
-    fn capped_bytes(&self, region: RegionId) -> u64 {
-        self.quic.capped_bytes(region)
+    fn sent_bytes(&self, region: RegionId) -> u64 {
+        self.quic.sent_bytes(region)
     }
 
     fn set_bandwidth_caps(&self, caps: &BandwidthCaps) {

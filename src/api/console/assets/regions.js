@@ -303,7 +303,7 @@ async function details(target) {
     }),
     table(statuses[0].peers, {
       Link: (peer) => `${target} → ${peer.region}`,
-      State: (peer) => [badge(peer.link), peer.link !== "up" && h("p.muted", peer.last_error)],
+      State: (peer) => [badge(peer.link), peer.last_error && h("p.muted", peer.last_error)],
       Lag: (peer) => duration(peer.lag_ms),
       Backlog: (peer) => count(peer.backlog_changes, "change"),
       Bandwidth: ({ region, cap_mbit }) =>

@@ -223,6 +223,11 @@ const IDEMPOTENCY: &[Parameter] = &[
      request with the same key fails with 409",
     ),
     Text(
+        "Atoll-Invocation-Id",
+        "A unique ID for this record write, for bulk loads without `Idempotency-Key`. The outcome is \
+     stored for 15 minutes, and is omitted if storage is scarce",
+    ),
+    Text(
         "Atoll-Retry",
         "The region that received an earlier attempt of this record write, if its outcome is unknown. \
      The node first fetches that outcome from the other regions",

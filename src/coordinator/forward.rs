@@ -278,7 +278,7 @@ fn pin_request(execution: &Execution<'_>, primary: RegionId) -> Option<Request> 
     let Action::Write(transaction) = &mut request.action else {
         return None;
     };
-    // S3 writes are not pinned, so that their retries can fail over.
+    // Implicit keys are not pinned, so that their retries can fail over.
     if !transaction.has_explicit_key() {
         return None;
     }

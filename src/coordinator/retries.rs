@@ -73,12 +73,20 @@ impl Retry<'_> {
             return Ok(());
         }
         let missing = catching_up.await;
+        // A secondary or a proxy does not pin an implicit key, and may have forwarded it anywhere.
+        let executes_writes = |region: RegionId| {
+            if region == self.executor.identity.region {
+                return !self.regions().peers.forwards_writes();
+            }
+            self.is_primary(region)
+        };
+        let earlier = earlier.filter(|region| transaction.has_explicit_key() || executes_writes(*region));
         let is_required = |region: &RegionId| {
             if is_for_home {
                 return deposed == Some(*region);
             }
             let is_leaving = self.regions().peers.list().state(region) == Some(MemberState::Leaving);
-            transaction.has_explicit_key() && (earlier == Some(*region) || is_leaving)
+            earlier == Some(*region) || (is_leaving && transaction.has_explicit_key())
         };
         let can_run_anywhere = !is_for_home && request.region.is_none();
         let suspect = if earlier.is_none() && can_run_anywhere && transaction.replaces_values() {
@@ -111,16 +119,18 @@ impl Retry<'_> {
         None
     }
 
-    /// Returns whether `region` executes writes and was reachable within the retry window. The
-    /// window limits the time for which a failed region blocks retries elsewhere.
+    /// Returns whether `region` executes writes and may have been reachable within the retry window.
+    /// The window limits the time for which a failed region blocks retries elsewhere.
     fn is_recent_primary(&self, region: RegionId) -> bool {
         let peers = &self.regions().peers;
         let now = self.executor.writer.clock.tick();
-        let links = peers.region(&region).into_iter().flat_map(|peer| peer.links());
-        let last_contact = links.filter_map(|link| link.last_seen_at()).max();
-        let is_recent =
-            last_contact.is_some_and(|at| now.millis_since(at) < limits::RETRY_WINDOW_SECONDS * 1000);
-        is_recent && peers.secondary_of(region).is_none()
+        let mut links = peers.region(&region).into_iter().flat_map(|peer| peer.links());
+        let is_recent = links.any(|link| link.unreachable_ms(now) < limits::RETRY_WINDOW_SECONDS * 1000);
+        is_recent && self.is_primary(region)
+    }
+
+    fn is_primary(&self, region: RegionId) -> bool {
+        self.regions().contains(&region) && self.regions().peers.secondary_of(region).is_none()
     }
 
     /// Returns whether `region` confirms that it has no outcome for a write to `key`.

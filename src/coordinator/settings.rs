@@ -91,6 +91,9 @@ impl Settings {
             match change.binding.as_deref().filter(|_| !change.is_drop) {
                 Some(binding) => Box::pin(self.bindings.execute(execution, binding)).await,
                 None => {
+                    if Box::pin(self.is_undone_creation(namespace, change, idempotency.as_ref())).await? {
+                        return Ok(Configured::Stored(self.namespaces.get(namespace)));
+                    }
                     self.change_settings(namespace, change, idempotency, execution.deadline, subrequests)
                         .await
                 }
@@ -104,6 +107,22 @@ impl Settings {
             }
             configured => configured,
         }
+    }
+
+    /// Returns whether an earlier attempt of `change` created a bucket that has since been deleted.
+    async fn is_undone_creation(
+        &self,
+        namespace: &Namespace,
+        change: &NamespaceChange,
+        idempotency: Option<&Idempotency>,
+    ) -> Result<bool, RegionError> {
+        let is_creation = matches!(change.bucket.as_deref(), Some(BucketChange::Create(_)));
+        if !is_creation || !self.settings_store.is_retry(idempotency).await? {
+            return Ok(false);
+        }
+        // Waits until the catalog reflects the earlier attempt.
+        self.settings_store.configuration_tags(namespace).await?;
+        Ok(!change.has_created(&self.namespaces.get(namespace)))
     }
 
     /// Changes a namespace's settings, then waits for confirmation from the regions that the

@@ -104,7 +104,7 @@ impl SettingsStore {
         started.map_err(|error| error.after_commit("the drop was recorded"))
     }
 
-    /// Returns whether this region has stored the outcome of a drop with the same idempotency key.
+    /// Returns whether this region has stored the outcome of a change with the same idempotency key.
     pub(crate) async fn is_retry(&self, idempotency: Option<&Idempotency>) -> Result<bool, RegionError> {
         let Some(keyed) = idempotency else {
             return Ok(false);

@@ -467,6 +467,13 @@ impl Link {
         self.inner.lock().last_seen_at
     }
 
+    /// Returns the time since the last message from the node, or since startup if none has arrived.
+    pub(crate) fn unreachable_ms(&self, now: Tick) -> u64 {
+        let mut inner = self.inner.lock();
+        let started_at = *inner.detecting_since.get_or_insert(now);
+        now.millis_since(inner.last_seen_at.unwrap_or(started_at))
+    }
+
     /// Returns statistics on the batches shipped to the peer's region.
     pub fn shipped(&self) -> &ShippingStats {
         &self.region.shipped

@@ -127,7 +127,34 @@ async fn sdk_retries_return_the_original_outcome() {
     cluster.converged().await;
     let replayed = isolated.attempt(4, us).await.expect(200);
     assert_eq!(replayed.header(VERSION), first.header(VERSION));
+    // A drop discards the outcomes.
+    data_request(us, "DELETE", "shop", &[], "").await.expect(204);
+    isolated.attempt(5, ap).await.expect(503);
+    cluster.converged().await;
     cluster.stop_and_verify().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarted_node_does_not_repeat_the_writes_of_an_unreachable_region() {
+    const LINE: (&str, &str) = ("Atoll-Invocation-Id", "line-1");
+    const PATH: &str = "lines/registers/k";
+    let cluster = start_with_versioned_bucket().await;
+    let us = cluster.us();
+    let eu = cluster.eu();
+    eu.pause_all().await;
+    let put = sdk("PUT shop/k", &[], "a");
+    put.attempt(1, eu).await.expect(200);
+    data_request(eu, "PUT", PATH, &[LINE], "old").await.expect(204);
+    data_request(eu, "PUT", PATH, &[], "new").await.expect(204);
+    let retry = [LINE, ("Atoll-Retry", "eu-west")];
+    data_request(eu, "PUT", PATH, &retry, "old").await.expect(204);
+    assert_eq!(data_request(eu, "GET", PATH, &[], "").await.text(), "new");
+
+    us.stop().await;
+    us.start().await;
+    sdk("PUT shop/new", &[], "a").attempt(1, us).await.expect(200);
+    put.attempt(2, us).await.expect(503);
+    data_request(us, "PUT", PATH, &retry, "old").await.expect(503);
 }
 
 #[tokio::test(flavor = "multi_thread")]

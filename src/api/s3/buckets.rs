@@ -64,7 +64,7 @@ impl Call {
         change: BucketChange,
     ) -> Request {
         let is_creation = matches!(change, BucketChange::Create(_));
-        let idempotency = self.settings_idempotency(bucket).filter(|_| !is_creation);
+        let idempotency = self.settings_idempotency(bucket);
         let change = NamespaceChange {
             home_region: home.map(Some),
             default_consistency: level.map(|level| level.name().to_owned()),

@@ -8,18 +8,18 @@ use axum::http::StatusCode;
 use s3s::dto::{
     DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, Error as FailedObject, ObjectIdentifier,
 };
-use s3s::{S3ErrorCode, S3Response, S3Result};
+use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::admission::pools::{Permit, Queue};
-use crate::api::s3::call::{Call, OpenBucket, version_id};
+use crate::api::s3::call::{Call, OpenBucket, no_such_bucket, version_id};
 use crate::api::s3::conditions::DeleteConditions;
 use crate::api::s3::errors::{error, malformed_xml};
 use crate::api::s3::objects::{Deleted, delete_one};
 use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::retries::earlier_success;
+use crate::api::s3::retries::recover_delete;
 use crate::model::ids::SubKey;
 use crate::model::limits;
 use crate::model::request::Precondition;
@@ -41,7 +41,8 @@ enum Slot {
 
 /// An authorized delete that can start.
 struct Admitted {
-    bucket: OpenBucket,
+    /// `None` for a retry whose bucket is missing.
+    bucket: Option<OpenBucket>,
     id: Option<SubKey>,
     slot: Slot,
 }
@@ -74,7 +75,10 @@ impl BulkDelete<'_> {
             version,
             ..AccessAttempt::new("DeleteObjects", call.bucket_name()?, Some(key))
         };
-        let bucket = call.bucket_for(&attempt).await?;
+        let bucket = match call.bucket_for(&attempt).await {
+            Err(err) if call.is_retry() && is_missing_bucket(&err) => None,
+            opened => Some(opened?),
+        };
         let id = version_id(version)?;
         // Logged first, because a delete can take effect after a timeout or a disconnect.
         call.audit_object(
@@ -107,18 +111,17 @@ pub(super) async fn delete(
     let mut outcomes = Vec::with_capacity(objects.len());
     for (position, object) in objects.into_iter().enumerate() {
         match request.admit(&object).await {
-            Ok(mut admitted) => {
-                admitted.bucket.position = position;
+            Ok(admitted) => {
                 let call = Arc::clone(call);
                 tasks.spawn(async move {
                     // Boxed, because a finished task keeps its memory until it is joined.
-                    let outcome = Box::pin(execute(&call, &object, admitted)).await;
+                    let outcome = Box::pin(execute(&call, &object, position, admitted)).await;
                     (position, object, outcome)
                 });
             }
             Err(err) => {
                 call.log_batch_delete(&object.key, object.version_id.as_deref(), Some(&err));
-                if err.code() == &S3ErrorCode::NoSuchBucket && tasks.is_empty() {
+                if is_missing_bucket(&err) && tasks.is_empty() {
                     return Err(err);
                 }
                 outcomes.push((position, object, Err(err)));
@@ -126,6 +129,12 @@ pub(super) async fn delete(
         }
     }
     outcomes.extend(tasks.join_all().await);
+    if outcomes
+        .iter()
+        .all(|(.., outcome)| outcome.as_ref().is_err_and(is_missing_bucket))
+    {
+        return Err(no_such_bucket());
+    }
     outcomes.sort_unstable_by_key(|(position, ..)| *position);
     let mut output = DeleteObjectsOutput::default();
     for (_, object, outcome) in outcomes {
@@ -136,7 +145,16 @@ pub(super) async fn delete(
     Ok(S3Response::new(output))
 }
 
-async fn execute(call: &Call, object: &ObjectIdentifier, admitted: Admitted) -> S3Result<Deleted> {
+fn is_missing_bucket(error: &S3Error) -> bool {
+    *error.code() == S3ErrorCode::NoSuchBucket
+}
+
+async fn execute(
+    call: &Call,
+    object: &ObjectIdentifier,
+    position: usize,
+    admitted: Admitted,
+) -> S3Result<Deleted> {
     let Admitted { bucket, id, slot } = admitted;
     let expected = DeleteConditions {
         condition: match object.e_tag.clone() {
@@ -147,18 +165,11 @@ async fn execute(call: &Call, object: &ObjectIdentifier, admitted: Admitted) -> 
         size: object.size,
         modified: object.last_modified_time.clone(),
     };
-    let position = bucket.position;
-    let mut outcome = delete_one(call, bucket, &object.key, id, expected).await;
-    // In a retry, the delete marker of the first attempt fails a condition on size or time.
-    if outcome
-        .as_ref()
-        .is_err_and(|err| err.code() == &S3ErrorCode::PreconditionFailed)
-        && let Some(earlier) = Box::pin(earlier_success(call, &object.key, position))
-            .await
-            .transpose()
-    {
-        outcome = earlier.map(Deleted::from);
-    }
+    let result = match bucket {
+        Some(bucket) => delete_one(call, OpenBucket { position, ..bucket }, &object.key, id, expected).await,
+        None => Err(no_such_bucket()),
+    };
+    let outcome = recover_delete(call, &object.key, object.version_id.as_deref(), position, result).await;
     drop(slot);
     call.log_batch_delete(&object.key, object.version_id.as_deref(), outcome.as_ref().err());
     outcome

@@ -257,7 +257,14 @@ async fn prepare(call: &Call) -> S3Result<()> {
 /// Also charges a large GET response to the client's admission limits. This happens last, because
 /// patching can replace the body.
 async fn correct_and_count(call: &Call, mut response: Response<Body>) -> (Response<Body>, Option<String>) {
-    let code = corrections::correct(call, &mut response).await;
+    let mut code = corrections::correct(call, &mut response).await;
+    if code.as_deref() == Some("NoSuchBucket")
+        && call.is_retry()
+        && let Some(result) = Box::pin(retries::recover_without_bucket(call)).await.transpose()
+    {
+        response = result.unwrap_or_else(errors::response);
+        code = corrections::correct(call, &mut response).await;
+    }
     let Some(authorized) = call.authorized.get().filter(|_| call.head.method == Method::GET) else {
         return (response, code);
     };

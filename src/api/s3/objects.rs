@@ -16,6 +16,7 @@ use crate::api::s3::encryption::Protection;
 use crate::api::s3::errors::{body_signature_error, error, invalid_argument, invalid_request};
 use crate::api::s3::headers::{parse_date, stored_headers, stored_metadata};
 use crate::api::s3::permissions::AccessAttempt;
+use crate::api::s3::retries::recover_delete;
 use crate::api::s3::storage_class;
 use crate::api::s3::{acl, lifecycle, lock, tags, versions};
 use crate::model::bucket::Versioning;
@@ -344,10 +345,7 @@ pub(super) async fn delete_one(
     })
 }
 
-pub(super) async fn delete(
-    call: &Call,
-    input: DeleteObjectInput,
-) -> S3Result<S3Response<DeleteObjectOutput>> {
+async fn delete_requested(call: &Call, input: &DeleteObjectInput) -> S3Result<Deleted> {
     let (bucket, key) = (call.bucket().await?, key(&input.key)?);
     let id = version_id(input.version_id.as_deref())?;
     let modified = call
@@ -366,7 +364,15 @@ pub(super) async fn delete(
         size: input.if_match_size,
         condition: conditions.for_write(call, (&bucket, &key), id.clone()).await?,
     };
-    let deleted = delete_one(call, bucket, &input.key, id, expected).await?;
+    delete_one(call, bucket, &input.key, id, expected).await
+}
+
+pub(super) async fn delete(
+    call: &Call,
+    input: DeleteObjectInput,
+) -> S3Result<S3Response<DeleteObjectOutput>> {
+    let result = delete_requested(call, &input).await;
+    let deleted = recover_delete(call, &input.key, input.version_id.as_deref(), 0, result).await?;
     Ok(S3Response::new(DeleteObjectOutput {
         delete_marker: deleted.is_marker.then_some(true),
         version_id: deleted.id,

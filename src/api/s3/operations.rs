@@ -335,7 +335,7 @@ impl S3 for Operations {
     }
 
     async fn delete_object(&self, request: Req<dto::DeleteObjectInput>) -> Resp<dto::DeleteObjectOutput> {
-        recover(&self.0, objects::delete(&self.0, request.input).await).await
+        objects::delete(&self.0, request.input).await
     }
 
     async fn delete_objects(&self, request: Req<dto::DeleteObjectsInput>) -> Resp<dto::DeleteObjectsOutput> {
@@ -390,7 +390,7 @@ impl S3 for Operations {
         &self,
         request: Req<dto::CreateMultipartUploadInput>,
     ) -> Resp<dto::CreateMultipartUploadOutput> {
-        multipart::create(&self.0, request).await
+        recover(&self.0, multipart::create(&self.0, request).await).await
     }
 
     async fn upload_part(&self, request: Req<dto::UploadPartInput>) -> Resp<dto::UploadPartOutput> {

@@ -7,8 +7,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, Method, Response, StatusCode, header};
 use s3s::dto::{self, Checksum, CopyPartResult, ETag, PutObjectOutput, UploadPartOutput};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 use tokio::sync::OnceCell;
@@ -26,7 +27,7 @@ use crate::model::feature_level::FeatureLevel;
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 use crate::model::object::parse_version_id;
-use crate::model::request::{Action, Operation, Precondition, Query, Request};
+use crate::model::request::{Action, Applied, Operation, Precondition, Query, Request, WriteEffect};
 use crate::model::results::{ObjectView, QueryResult};
 use crate::model::session::Consistency;
 
@@ -140,7 +141,7 @@ impl Call {
             [.., (Precondition::None, Operation::RemoveObjectVersion { id })]
                 if !bucket.session.is_empty() =>
             {
-                format!("{id}/again")
+                repeated_removal_step(id)
             }
             [.., (_, Operation::RemoveObjectVersion { id })] => id.to_string(),
             _ => String::new(),
@@ -172,14 +173,13 @@ impl Call {
             .replace("Nothing was changed", &format!("This {unknown}"))
     }
 
-    /// Returns this region if no other region can have executed an earlier attempt. An SDK sends
+    /// Returns this region if no other region can have received an earlier attempt. An SDK sends
     /// all attempts to one host, and a proxy cannot change the host of a signed request.
     fn region_of_earlier_attempts(&self) -> Option<RegionId> {
         let headers = &self.head.headers;
         let is_signed = self.gateway().is_none() && headers.contains_key(header::AUTHORIZATION);
         let region = region_of_host(&self.api.settings.s3_urls, header_text(headers, "host")?)?;
-        let executes_here = region == self.api.identity.region && !self.api.regions.peers.forwards_writes();
-        (is_signed && executes_here).then_some(region)
+        (is_signed && region == self.api.identity.region).then_some(region)
     }
 
     /// Runs [`Retry::prepare`] if this call is a retry.
@@ -235,6 +235,10 @@ impl Call {
             _ => Err(RegionError::unexpected()),
         }
     }
+}
+
+fn repeated_removal_step(version: &SubKey) -> String {
+    format!("{version}/again")
 }
 
 /// Returns the only region that has an S3 endpoint at `host`.
@@ -303,8 +307,75 @@ pub(super) async fn recover<T: Replay>(
         result => return result,
     };
     let key = call.bucket_and_key().1;
-    let written = Box::pin(earlier_success(call, &key, 0)).await?.ok_or(error)?;
+    let written = Box::pin(earlier_success(call, &key)).await?.ok_or(error)?;
     Ok(replay(call, written).await)
+}
+
+/// Like [`recover`], for the deletion of an object or of its `version`. See [`OpenBucket::position`].
+pub(super) async fn recover_delete(
+    call: &Call,
+    key: &str,
+    version: Option<&str>,
+    position: usize,
+    result: S3Result<Deleted>,
+) -> S3Result<Deleted> {
+    let error = match result {
+        Err(error) if depends_on_data(&error) => error,
+        result => return result,
+    };
+    let Some(id) = version.and_then(parse_version_id) else {
+        let applied = Box::pin(stored_success(call, key, position, ""))
+            .await?
+            .ok_or(error)?;
+        return Ok(Written::new(call, &applied, Versioning::Off).into());
+    };
+    let applied = match Box::pin(stored_success(call, key, position, &repeated_removal_step(&id))).await {
+        Ok(Some(applied)) => applied,
+        _ => Box::pin(stored_success(call, key, position, id.as_str()))
+            .await?
+            .ok_or(error)?,
+    };
+    Ok(Deleted {
+        id: Some(id.to_string()),
+        is_marker: applied
+            .iter()
+            .any(|write| write.effect == WriteEffect::DeleteMarkerRemoved),
+    })
+}
+
+/// Handles a retry that has failed with `NoSuchBucket`. Returns the response to an earlier attempt
+/// that changed the bucket's settings, or `None` if no attempt was applied.
+///
+/// # Errors
+/// Reports an unknown outcome if the records of a former bucket may be inaccessible.
+pub(super) async fn recover_without_bucket(call: &Call) -> S3Result<Option<Response<Body>>> {
+    let api = &call.api;
+    if let Some(bucket) = call
+        .authorized
+        .get()
+        .and_then(|authorized| authorized.bucket.as_ref())
+        && let Some(keyed) = call.settings_idempotency(&api.namespaces.settings_name(bucket))
+    {
+        let store = &api.objects.records.executor.settings.settings_store;
+        if store.is_retry(Some(&keyed)).await? {
+            let mut response = Response::new(Body::empty());
+            if call.head.method == Method::DELETE || guard::parameter(&call.head, "policy").is_some() {
+                *response.status_mut() = StatusCode::NO_CONTENT;
+            }
+            return Ok(Some(response));
+        }
+        // The former bucket can belong to another generation, engine or tenant.
+        let was_dropped = keyed.scope.namespace != *bucket;
+        if !was_dropped && !api.placements.is_used() && !api.settings.s3_global_names {
+            return Ok(None);
+        }
+    }
+    Err(S3Error::from(RegionError::Unavailable {
+        reason: "the bucket does not exist, but an earlier attempt of this write may have been applied \
+                 before the bucket was removed"
+            .to_owned(),
+        outcome_unknown: true,
+    }))
 }
 
 /// Returns whether an earlier attempt, or a write that followed it, can have caused `error`.
@@ -317,16 +388,35 @@ fn depends_on_data(error: &S3Error) -> bool {
         || error.code().as_str() == "QuotaExceeded"
 }
 
-/// Returns the version that an earlier attempt wrote to `key`. See [`OpenBucket::position`].
-pub(super) async fn earlier_success(call: &Call, key: &str, position: usize) -> S3Result<Option<Written>> {
-    let Some(invocation) = call.recorded_invocation() else {
+/// Returns the version that an earlier attempt wrote to `key`.
+pub(super) async fn earlier_success(call: &Call, key: &str) -> S3Result<Option<Written>> {
+    let Some(applied) = stored_success(call, key, 0, "").await? else {
         return Ok(None);
     };
     let bucket = call.bucket_name()?;
-    let settings = call.api.namespaces.get(bucket).bucket;
-    let Some((settings, key)) = settings.zip(Key::new(key).ok()) else {
+    let Some(settings) = call.api.namespaces.get(bucket).bucket else {
+        return Ok(Some(Written::new(call, &applied, Versioning::Enabled)));
+    };
+    let written = Written::new(call, &applied, settings.versioning);
+    let key = Key::new(key)?;
+    call.confirm_original(bucket, &key, &written).await?;
+    Ok(Some(written))
+}
+
+/// Returns the results of an earlier attempt's write to `key`. They outlive a `DeleteBucket`.
+async fn stored_success(
+    call: &Call,
+    key: &str,
+    position: usize,
+    step: &str,
+) -> S3Result<Option<Vec<Applied>>> {
+    let Some((invocation, key)) = call.recorded_invocation().zip(Key::new(key).ok()) else {
         return Ok(None);
     };
+    let bucket = call.bucket_name()?;
+    if !invocation.is_retry && call.api.namespaces.read(bucket, |config| config.bucket.is_none()) {
+        return Ok(None);
+    }
     let retry = call.retry(bucket);
     let missing = match (
         invocation.is_retry,
@@ -337,14 +427,10 @@ pub(super) async fn earlier_success(call: &Call, key: &str, position: usize) -> 
         _ => Vec::new(),
     };
     match retry
-        .stored_outcome(&key, invocation.idempotency(bucket, key.as_str(), position, ""))
+        .stored_outcome(&key, invocation.idempotency(bucket, key.as_str(), position, step))
         .await
     {
-        Ok(Some(Ok(applied))) => {
-            let written = Written::new(call, &applied, settings.versioning);
-            call.confirm_original(bucket, &key, &written).await?;
-            Ok(Some(written))
-        }
+        Ok(Some(Ok(applied))) => Ok(Some(applied)),
         Ok(None) if !missing.is_empty() => Err(unknown_outcome(missing[0]).into()),
         Err(error) if invocation.is_retry => Err(error
             .after_commit("an earlier attempt may have been applied")
@@ -384,12 +470,13 @@ impl Replay for dto::CopyObjectOutput {
     }
 }
 
-impl Replay for dto::DeleteObjectOutput {
-    fn replay(_: &Call, written: Written, _: Checksum) -> Self {
-        let deleted = Deleted::from(written);
+impl Replay for dto::CreateMultipartUploadOutput {
+    fn replay(call: &Call, written: Written, _: Checksum) -> Self {
+        let (bucket, key) = call.bucket_and_key();
         Self {
-            delete_marker: deleted.is_marker.then_some(true),
-            version_id: deleted.id,
+            bucket: Some(bucket),
+            key: Some(key),
+            upload_id: written.original_etag,
             ..Self::default()
         }
     }

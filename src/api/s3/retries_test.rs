@@ -51,17 +51,48 @@ async fn retry_reports_the_version_of_the_first_attempt_after_versioning_changed
 }
 
 #[tokio::test(start_paused = true)]
-async fn retried_creation_does_not_revive_the_uploads_of_a_deleted_bucket() {
-    let client = Client::start().await;
+async fn retried_creation_does_not_revive_a_deleted_bucket() {
+    let client = start().await;
     attempt(&client, 1, "PUT /videos", &[], "").await;
-    let created = client.call("POST /videos/k?uploads").await.expect(200);
     client.call("DELETE /videos").await.expect(204);
     attempt(&client, 2, "PUT /videos", &[], "").await;
-    let part = format!(
-        "PUT /videos/k?partNumber=1&uploadId={}",
-        texts(&created, "UploadId")[0]
-    );
-    client.call(&part).await.expect(404);
+    client.call("HEAD /videos").await.expect(404);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_returns_the_original_response_after_the_bucket_was_deleted() {
+    let client = Client::start().await;
+    client.set_versioning("Enabled").await;
+    let mut calls = Vec::new();
+    let mut send = async |target: &str, body: &str| {
+        let first = attempt(&client, 1, target, &[], body).await;
+        let version = first.header(VERSION).to_owned();
+        calls.push((target.to_owned(), body.to_owned(), first));
+        version
+    };
+    let object = send("PUT /photos/k", "data").await;
+    send("PUT /photos/k?tagging", &tagging("a")).await;
+    let marker = send("DELETE /photos/k", "").await;
+    send(&format!("DELETE /photos/k?versionId={marker}"), "").await;
+    let list = format!("<Delete><Object><Key>k</Key><VersionId>{object}</VersionId></Object></Delete>");
+    send("POST /photos?delete", &list).await;
+    send("POST /photos/k?uploads", "").await;
+    send("PUT /photos?tagging", &tagging("a")).await;
+    send("DELETE /photos?tagging", "").await;
+    client.call("DELETE /photos").await.expect(204);
+    for (target, body, first) in calls {
+        let retried = attempt(&client, 2, &target, &[], &body).await;
+        assert_eq!(retried.status, first.status, "{target}");
+        assert_eq!(retried.body, first.body, "{target}");
+        for name in [VERSION, "etag", "x-amz-delete-marker"] {
+            assert_eq!(retried.headers.get(name), first.headers.get(name), "{target}");
+        }
+        let unapplied = [
+            ("amz-sdk-invocation-id", "other"),
+            ("amz-sdk-request", "attempt=2"),
+        ];
+        client.send(&target, &unapplied, body).await.expect(404);
+    }
 }
 
 #[tokio::test(start_paused = true)]

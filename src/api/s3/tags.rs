@@ -167,7 +167,7 @@ async fn set(
     update_version(call, bucket, &key, tagging).await?;
     // An earlier attempt may have tagged a version that is no longer current.
     if call.is_retry()
-        && let Ok(Some(earlier)) = Box::pin(retries::earlier_success(call, name, 0)).await
+        && let Ok(Some(earlier)) = Box::pin(retries::earlier_success(call, name)).await
     {
         return Ok(retries::updated_version_id(earlier));
     }

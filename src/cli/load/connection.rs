@@ -1,21 +1,38 @@
 //! Worker for one connection of `atoll load`. Each worker sends its records sequentially and
 //! retries transient failures.
 //!
-//! A retry writes the same value again. Records carry no idempotency keys (decision 0105).
+//! All attempts for a line share an invocation ID, so the line is applied once (decision 0105).
 
 use std::sync::Arc;
 use std::time::Instant;
 
+use atoll_client::node::insert_header;
+use atoll_client::node::types::Receipt;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::nodes::Nodes;
 use super::record::Record;
 use super::shared::Shared;
 use super::stats::StopReason;
+use crate::cli::args::random_key;
 use crate::cli::backoff;
 use crate::cli::client::ClientError;
 use crate::cli::client::types::{PutOptions, RecordName};
 use crate::cli::limits;
+
+/// Value of `Atoll-Retry` before the first response. The node then checks all regions.
+const UNKNOWN_REGION: &str = "unknown";
+
+/// State shared by the attempts to write one line.
+struct Invocation {
+    id: String,
+    /// Whether a failed attempt may have been applied.
+    is_uncertain: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the line may have been written; last attempt: {0}")]
+struct UncertainWrite(ClientError);
 
 /// A queued or in-flight record.
 pub(crate) struct Job {
@@ -33,18 +50,26 @@ pub(crate) struct Connection {
     pub(super) nodes: Arc<Nodes>,
     /// Index of this connection's default node in `nodes`.
     pub(super) node_index: usize,
+    /// The region that acknowledged the previous record.
+    pub(super) region: Option<String>,
     pub(super) shared: Arc<Shared>,
 }
 
 impl Connection {
     /// Writes queued records until the queue is closed. If the bulk load is stopped early, the
     /// remaining records are counted as unconfirmed.
-    pub(crate) async fn run(self, mut jobs: mpsc::Receiver<Job>) {
+    pub(crate) async fn run(mut self, mut jobs: mpsc::Receiver<Job>) {
         let shared = &self.shared;
         while let Some(job) = jobs.recv().await {
             let started = Instant::now();
-            match self.put_with_retries(&job.record).await {
-                Some(Ok(())) => {
+            let mut invocation = Invocation {
+                id: random_key(),
+                is_uncertain: false,
+            };
+            let result = self.put_with_retries(&job.record, &mut invocation).await;
+            match result {
+                Some(Ok(receipt)) => {
+                    self.region = receipt.region;
                     let mut stats = shared.stats.lock();
                     stats.record_loaded(started.elapsed(), job.record.value.len());
                 }
@@ -52,7 +77,11 @@ impl Connection {
                     if matches!(error, ClientError::Unreachable { .. }) {
                         let _ = shared.stop.set(StopReason::NodeUnreachable);
                     }
-                    shared.record_error(job.line, &error, |counts| counts.failed += 1);
+                    if invocation.is_uncertain {
+                        shared.record_error(job.line, &UncertainWrite(error), |counts| counts.failed += 1);
+                    } else {
+                        shared.record_error(job.line, &error, |counts| counts.failed += 1);
+                    }
                 }
                 None => shared.stats.lock().counts.unconfirmed += 1,
             }
@@ -61,10 +90,15 @@ impl Connection {
 
     /// Writes a record with retries. Returns `None` if the bulk load is stopped before the write
     /// completes.
-    async fn put_with_retries(&self, record: &Record) -> Option<Result<(), ClientError>> {
+    async fn put_with_retries(
+        &self,
+        record: &Record,
+        invocation: &mut Invocation,
+    ) -> Option<Result<Receipt, ClientError>> {
         let (shared, mut failures, mut rate_limited) = (&self.shared, 0, 0);
         while !shared.stop.initialized() {
-            let result = self.put_unless_stopped(record).await?;
+            let result = self.put_unless_stopped(record, invocation).await?;
+            invocation.is_uncertain |= result.as_ref().is_err_and(ClientError::may_have_run);
             let delay = match &result {
                 // Rate limiting is not a failure: the load runs at the access key's rate limit,
                 // which all connections share.
@@ -87,19 +121,23 @@ impl Connection {
 
     /// Makes one attempt to write a record. If the bulk load is stopped during the attempt, waits
     /// up to `STOP_GRACE` for the response and returns `None` if it does not arrive.
-    async fn put_unless_stopped(&self, record: &Record) -> Option<Result<(), ClientError>> {
+    async fn put_unless_stopped(
+        &self,
+        record: &Record,
+        invocation: &Invocation,
+    ) -> Option<Result<Receipt, ClientError>> {
         let grace_over = async {
             self.shared.stop.wait().await;
             tokio::time::sleep(limits::STOP_GRACE).await;
         };
         tokio::select! {
             biased;
-            result = self.put(record) => Some(result),
+            result = self.put(record, invocation) => Some(result),
             () = grace_over => None,
         }
     }
 
-    async fn put(&self, record: &Record) -> Result<(), ClientError> {
+    async fn put(&self, record: &Record, invocation: &Invocation) -> Result<Receipt, ClientError> {
         let args = &self.shared.args;
         let name = RecordName {
             namespace: args.namespace.as_str(),
@@ -110,7 +148,19 @@ impl Connection {
             ttl_seconds: args.ttl_seconds,
             context: None,
         };
-        let client = self.nodes.client(self.node_index, (&args.namespace, &record.key));
+        let mut client = self
+            .nodes
+            .client(self.node_index, (&args.namespace, &record.key))
+            .clone();
+        insert_header(
+            &mut client.headers,
+            "atoll-invocation-id",
+            Some(invocation.id.as_str()),
+        )?;
+        if invocation.is_uncertain {
+            let earlier = self.region.as_deref().unwrap_or(UNKNOWN_REGION);
+            insert_header(&mut client.headers, "atoll-retry", Some(earlier))?;
+        }
         let written = match record.is_batch {
             true => client.idempotent_batch(name, record.value.clone()).await,
             false => client.register_put(name, record.value.clone(), &options).await,
@@ -121,6 +171,6 @@ impl Connection {
             .and_then(|receipt| receipt.leader.as_deref());
         // A failed write clears the partition's cached leader. A later response sets it again.
         self.nodes.update_leader((&args.namespace, &record.key), leader);
-        written.map(drop)
+        written
     }
 }

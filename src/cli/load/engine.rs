@@ -48,6 +48,7 @@ async fn feed(input: impl AsyncBufRead + Unpin, nodes: Arc<Nodes>, shared: &Arc<
         let connection = Connection {
             nodes: Arc::clone(&nodes),
             node_index,
+            region: None,
             shared: Arc::clone(shared),
         };
         connections.spawn(connection.run(receiver));

@@ -111,6 +111,32 @@ async fn every_record_arrives_although_the_node_is_overloaded_at_times() {
 }
 
 #[tokio::test]
+async fn retry_after_a_timeout_identifies_its_line_and_region() {
+    type Requests = Arc<Mutex<Vec<HeaderMap>>>;
+    let requests = Requests::default();
+    let time_out_second = |State(requests): State<Requests>, headers: HeaderMap| async move {
+        let mut requests = requests.lock().unwrap();
+        requests.push(headers);
+        let status = match requests.len() {
+            2 => StatusCode::GATEWAY_TIMEOUT,
+            _ => StatusCode::NO_CONTENT,
+        };
+        (status, [("atoll-region", "us-east")])
+    };
+    let router = Router::new()
+        .route("/v1/data/{namespace}/registers/{key}", put(time_out_second))
+        .with_state(Arc::clone(&requests));
+    let summary = load(fake_node::start(router).await, args(), "k\tv\nk\tv\n").await;
+    assert!(summary.is_complete(), "{summary:?}");
+    let requests = requests.lock().unwrap();
+    let id = |index: usize| requests[index]["atoll-invocation-id"].clone();
+    assert_ne!(id(0), id(1));
+    assert_eq!(id(1), id(2));
+    assert!(!requests[1].contains_key("atoll-retry"));
+    assert_eq!(requests[2]["atoll-retry"], "us-east");
+}
+
+#[tokio::test]
 async fn rate_limiting_does_not_fail_records() {
     let node = Arc::new(Node {
         limited_between: 3,

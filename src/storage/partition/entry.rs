@@ -294,7 +294,7 @@ impl<'a> EntryBuilder<'a> {
         transaction: &Transaction,
         keyed: &Idempotency,
     ) -> Result<Option<TransactionRejection>, EntryError> {
-        // Unconditional S3 writes leave half of the storage to the writes that depend on it.
+        // Unconditional writes with implicit keys leave half of the storage to the other writes.
         let is_optional = keyed.scope.key.is_implicit() && !transaction.is_conditional();
         let weight = if is_optional && keyed.pin_to.is_none() {
             2

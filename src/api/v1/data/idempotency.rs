@@ -15,20 +15,57 @@ use crate::api::state::DataApi;
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::registers;
 use crate::coordinator::retries::Retry;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use crate::model::ids::RegionId;
 use crate::model::request::Request;
 
 /// Returns the data needed to recognize a retry of this request: the idempotency key, scoped to the
 /// namespace, and a fingerprint of the request.
-///
-/// The request is canonicalized first, because a client, library or proxy may encode a retry
-/// differently from the original.
 pub(super) fn request_idempotency(
     key: &IdempotencyKey,
     http: &HttpRequest<'_>,
     conditions: &ReadConditions,
 ) -> Result<Idempotency, Problem> {
+    Ok(Idempotency {
+        scope: IdempotencyScope {
+            namespace: http.namespace()?.clone(),
+            key: key.clone(),
+        },
+        fingerprint: request_fingerprint(http, conditions)?,
+        pin_to: None,
+    })
+}
+
+/// Derives an implicit key from `Atoll-Invocation-Id`, if every node supports such keys.
+pub(super) fn invocation_idempotency(
+    api: &DataApi,
+    http: &HttpRequest<'_>,
+    conditions: &ReadConditions,
+) -> Result<Option<Idempotency>, Problem> {
+    let levels = &api.executor.forwarder.regions.peers.levels;
+    let id = http.headers.get("atoll-invocation-id");
+    let Some(id) = id.filter(|_| levels.active() >= FeatureLevel::V3) else {
+        return Ok(None);
+    };
+    let request = request_fingerprint(http, conditions)?;
+    // Including the caller prevents other clients from testing guesses about the request.
+    let caller = http.caller.principal.username().unwrap_or_default();
+    let invocation = Fingerprint::from_parts(&[id.as_bytes(), caller.as_bytes(), &request.0]);
+    Ok(Some(Idempotency {
+        scope: IdempotencyScope {
+            namespace: http.namespace()?.clone(),
+            key: IdempotencyKey::implicit(invocation),
+        },
+        // The key already covers the request, and a constant compresses well in a bulk load.
+        fingerprint: Fingerprint([0; 32]),
+        pin_to: None,
+    }))
+}
+
+/// Hashes the canonical form of a request, because a client, library or proxy may encode a retry
+/// differently from the original.
+fn request_fingerprint(http: &HttpRequest<'_>, conditions: &ReadConditions) -> Result<Fingerprint, Problem> {
     let mut parts: Vec<Cow<'_, [u8]>> = vec![http.verb.name().as_bytes().into()];
     for segment in http.path.split('/') {
         parts.push(
@@ -54,14 +91,7 @@ pub(super) fn request_idempotency(
         parts.push(canonical_json(http.body));
     }
     let parts: Vec<&[u8]> = parts.iter().map(AsRef::as_ref).collect();
-    Ok(Idempotency {
-        scope: IdempotencyScope {
-            namespace: http.namespace()?.clone(),
-            key: key.clone(),
-        },
-        fingerprint: Fingerprint::from_parts(&parts),
-        pin_to: None,
-    })
+    Ok(Fingerprint::from_parts(&parts))
 }
 
 /// Handles `Atoll-Retry`, whose value `earlier` is the region that received an earlier attempt.

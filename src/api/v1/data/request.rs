@@ -9,7 +9,7 @@ use crate::api::path;
 use crate::api::problem::Problem;
 use crate::api::state::DataApi;
 use crate::api::v1::data::data_headers::DataHeaders;
-use crate::api::v1::data::idempotency::request_idempotency;
+use crate::api::v1::data::idempotency::{invocation_idempotency, request_idempotency};
 use crate::api::v1::data::operation_input::{OperationInput, expiration};
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::{batch, read_body};
@@ -107,7 +107,7 @@ fn transaction(
     let now = api.clock.latest_time();
     let idempotency = match &data_headers.idempotency_key {
         Some(key) => Some(request_idempotency(key, http, &data_headers.conditions)?),
-        None => None,
+        None => invocation_idempotency(api, http, &data_headers.conditions)?,
     };
     let writes = match (http.endpoint.handler, target) {
         (Handler::Write(_, _, build), Some(RowId { record, sub_key })) => {

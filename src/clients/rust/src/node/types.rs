@@ -89,6 +89,9 @@ pub struct Receipt {
     /// The partition's leader, if the region has several nodes.
     #[serde(skip)]
     pub leader: Option<String>,
+    /// The region that executed the request.
+    #[serde(skip)]
+    pub region: Option<String>,
 }
 
 impl From<&BufferedResponse> for Receipt {
@@ -98,6 +101,7 @@ impl From<&BufferedResponse> for Receipt {
             session: response.header("atoll-session"),
             context: response.header("atoll-context"),
             leader: response.header("atoll-leader"),
+            region: response.header("atoll-region"),
         }
     }
 }

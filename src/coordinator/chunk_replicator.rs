@@ -28,9 +28,9 @@ use crate::topology::peer_regions::PeerRegions;
 use crate::wire::requests::{ChunkRequest, PeerRequest, decode_response};
 
 const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
-/// Timeout for a stalled background download from another region, which yields to all other traffic.
-/// A lost connection fails the download sooner.
-const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(60);
+/// Stall timeout for a download that yields to all other traffic, or that a leader or hub must fetch
+/// first. A lost connection fails the download sooner.
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for storing a chunk on another node. Up to [`limits::STORED_CHUNKS_MAX`] transfers share
 /// the link and finish together, so a short timeout would fail all of them on a busy node. It is
 /// below the 60 seconds after which S3 clients give up. A lost connection fails the transfer sooner.
@@ -245,11 +245,31 @@ impl ChunkReplicator {
         if let (ChunkSource::Packs, Some(first)) = (source, ids.first()) {
             return Ok(vec![Box::pin(self.local_chunks.packs.read(*first)).await]);
         }
-        let is_compressed = source.is_remote() && self.peers.levels.active() >= FeatureLevel::V3;
-        let (request, stall_timeout) = match priority {
-            _ if !is_compressed => (ChunkRequest::Get(ids.to_vec()), TIMEOUT),
-            Priority::Background => (ChunkRequest::Pull(ids.to_vec()), BACKGROUND_TIMEOUT),
-            _ => (ChunkRequest::Read(ids.to_vec()), TIMEOUT),
+        let is_plain = !source.is_remote() || self.peers.levels.active() < FeatureLevel::V3;
+        let request: fn(Vec<ChunkId>) -> ChunkRequest = match priority {
+            _ if is_plain => ChunkRequest::Get,
+            Priority::Background => ChunkRequest::Pull,
+            _ => ChunkRequest::Read,
+        };
+        self.request_chunks(source, ids, request).await
+    }
+
+    /// Like [`Self::get_chunks`], with a specific kind of download request.
+    pub(super) async fn request_chunks(
+        &self,
+        source: &ChunkSource,
+        ids: &[ChunkId],
+        request: fn(Vec<ChunkId>) -> ChunkRequest,
+    ) -> Result<Vec<Option<Chunk>>, RegionError> {
+        let request = request(ids.to_vec());
+        let is_compressed = !matches!(request, ChunkRequest::Get(_));
+        let layout = &self.peers.routing.layout;
+        let is_direct = matches!(source, ChunkSource::Link(link) if !layout.is_hub(link.peer().region));
+        let stall_timeout = match request {
+            _ if self.is_behind_hub(source) => LONG_TIMEOUT,
+            ChunkRequest::Get(_) => TIMEOUT,
+            ChunkRequest::Read(_) if is_direct => TIMEOUT,
+            _ => LONG_TIMEOUT,
         };
         let request = PeerRequest::Chunks(request).encode();
         let connection = self.connection_to(source)?;

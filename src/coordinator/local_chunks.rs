@@ -36,6 +36,8 @@ use crate::wire::requests::{ChunkRequest, encode_response};
 const REMOTE_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a waiting request checks whether the disk is stalled.
 const STALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a read checks whether a background pull has stored its chunk.
+const PULL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The zstd level for chunks that are sent to other regions. One core compresses several Gbit/s.
 const LINK_COMPRESSION_LEVEL: i32 = 1;
@@ -228,6 +230,18 @@ impl LocalChunks {
         let id = self.store_local_chunk(chunk).await?;
         self.chunks.backlog().record_pull(&id, len);
         Ok(())
+    }
+
+    /// Waits briefly for a background pull that has just started. Returns the chunk if it arrives.
+    pub(crate) async fn wait_for_pull(&self, id: ChunkId) -> Option<Bytes> {
+        let is_arriving = || self.chunks.backlog().is_arriving(&id, self.clock.tick());
+        if !is_arriving() {
+            return None;
+        }
+        while is_arriving() {
+            tokio::time::sleep(PULL_POLL_INTERVAL).await;
+        }
+        self.read_local_chunk(id).await
     }
 
     /// Claims chunks that the caller is about to fetch.

@@ -25,6 +25,7 @@ pub(crate) mod bandwidth;
 pub(crate) mod barriers;
 pub(crate) mod bindings;
 pub(crate) mod buckets;
+pub(crate) mod chunk_reads;
 pub(crate) mod chunk_replicator;
 pub mod configuration;
 pub(crate) mod confirmations;

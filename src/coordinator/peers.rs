@@ -12,6 +12,7 @@ use crate::catalog::authorizer::{Authorizer, PolicyBudget};
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::agreement::Agreement;
 use crate::coordinator::bandwidth::Bandwidth;
+use crate::coordinator::chunk_reads::ChunkReads;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::departure_survey::DepartureSurvey;
@@ -38,7 +39,7 @@ use crate::topology::identity::NodeIdentity;
 use crate::topology::peer_node::PeerNode;
 use crate::wire::codec::DecodeError;
 use crate::wire::relay::RelayOutcome;
-use crate::wire::requests::{BarrierRequest, PeerRequest, encode_response};
+use crate::wire::requests::{BarrierRequest, ChunkRequest, PeerRequest, encode_response};
 
 /// Authorizes, admits and executes requests from other nodes.
 pub(crate) struct PeerHandler {
@@ -133,6 +134,15 @@ impl PeerHandler {
         }
         let frontiers = &self.executor.forwarder.barriers.frontiers;
         Ok(encode_response(&frontiers.serve(request).await))
+    }
+
+    async fn serve_chunks(&self, from: &PeerNode, request: ChunkRequest) -> Bytes {
+        if let ChunkRequest::Read(ids) = &request
+            && let [id] = ids[..]
+        {
+            Box::pin(ChunkReads(&self.chunk_replicator).fetch_for(from.region, id)).await;
+        }
+        self.local_chunks.handle_chunk_request(from, request).await
     }
 
     async fn replicate(&self, writer: &PeerNode, ids: &[ChunkId]) -> Bytes {
@@ -259,7 +269,7 @@ impl PeerRequestHandler for PeerHandler {
             }
             PeerRequest::Durability(request) => Box::pin(self.inventory.handle(request)).await,
             PeerRequest::Replicate(ids) => self.replicate(&from, &ids).await,
-            PeerRequest::Chunks(request) => self.local_chunks.handle_chunk_request(&from, request).await,
+            PeerRequest::Chunks(request) => self.serve_chunks(&from, request).await,
         })
     }
 }

@@ -11,12 +11,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::admission::Admission;
 use crate::admission::pools::{Permit, Queue};
+use crate::coordinator::chunk_reads::ChunkReads;
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
 use crate::model::chunk::Chunk;
 use crate::model::errors::RegionError;
 use crate::model::limits;
 use crate::model::object::ChunkId;
-use crate::ports::link::Priority;
 use crate::topology::peer_node::PeerNode;
 
 /// Maximum number of chunks in flight per write. Covers four round trips of 100 ms at 300 Mbit/s.
@@ -94,11 +94,8 @@ impl QuorumChunks<'_> {
         links.sort_by_key(|link| link.peer().node != self.writer.node);
         for link in links {
             let source = ChunkSource::Link(link.outbound()?);
-            let chunks = self
-                .replicator
-                .get_chunks(&source, &[id], Priority::Foreground)
-                .await;
-            if let Some(chunk) = chunks.unwrap_or_default().pop().flatten() {
+            let downloaded = ChunkReads(self.replicator).download(&source, id).await;
+            if let Some(chunk) = downloaded {
                 return Some(chunk);
             }
         }

@@ -23,6 +23,8 @@ const LEADER_GRACE_PERIOD_MS: u64 = 10_000;
 const PROGRESS_GRACE_PERIOD_MS: u64 = 90_000;
 /// Limit on the extended grace period, in case the leader or hub cannot fetch this particular chunk.
 const GRACE_PERIOD_MS_MAX: u64 = 6 * 3_600_000;
+/// Age of a background request up to which a read waits for it. An older request may be starved.
+const ARRIVAL_MS_MAX: u64 = 1000;
 /// Due time of a chunk whose pull has started.
 const PULLING: Tick = Tick::from_micros(u64::MAX);
 /// Delay before chunk references are rescanned after the list of missing chunks overflowed. The
@@ -37,6 +39,8 @@ struct Missing {
     due: Tick,
     /// Number of failed pull attempts.
     failures: u32,
+    /// Start of the first request of the current pull attempt.
+    requested_at: Option<Tick>,
 }
 
 /// Progress of a scan of all chunk references, in address order.
@@ -219,6 +223,7 @@ impl MissingChunks {
                 since: now,
                 due: now,
                 failures: 0,
+                requested_at: None,
             };
             self.chunks.insert(id, missing);
             self.order.insert((now, id));
@@ -248,6 +253,7 @@ impl MissingChunks {
         if let Some(missing) = self.chunks.get_mut(id) {
             self.order.remove(&(missing.due, *id));
             missing.due = due;
+            missing.requested_at = None;
             self.order.insert((due, *id));
         }
     }
@@ -257,6 +263,43 @@ impl MissingChunks {
         self.reschedule(id, PULLING);
     }
 
+    /// Records that a background request for the chunk is in flight.
+    pub fn record_request(&mut self, id: &ChunkId, now: Tick) {
+        if let Some(missing) = self.chunks.get_mut(id) {
+            missing.requested_at.get_or_insert(now);
+        }
+    }
+
+    /// Returns whether a background request is likely to supply the chunk sooner than a new request.
+    #[must_use]
+    pub fn is_arriving(&self, id: &ChunkId, now: Tick) -> bool {
+        let requested_at = self.chunks.get(id).and_then(|missing| missing.requested_at);
+        requested_at.is_some_and(|at| now.millis_since(at) < ARRIVAL_MS_MAX)
+    }
+
+    /// Returns whether a pull of any tracked chunk has failed.
+    #[must_use]
+    pub fn has_failed_pulls(&self) -> bool {
+        self.failed > 0
+    }
+
+    /// Makes all failed pulls due, and restarts their backoff and the scan for evicted chunks.
+    pub fn retry_failed(&mut self, now: Tick) {
+        let mut waiting = Vec::new();
+        for (id, missing) in &mut self.chunks {
+            missing.failures = missing.failures.min(1);
+            if missing.failures > 0 && missing.due != PULLING {
+                waiting.push(*id);
+            }
+        }
+        for id in &waiting {
+            self.reschedule(id, now);
+        }
+        if let Some(scan) = &mut self.scan {
+            scan.due = now;
+        }
+    }
+
     /// Makes all started pulls due again.
     pub fn abandon_pulls(&mut self, now: Tick) {
         while let Some((_, id)) = self.order.last().copied().filter(|(due, _)| *due == PULLING) {
@@ -264,11 +307,16 @@ impl MissingChunks {
         }
     }
 
-    /// Reschedules a chunk that another node or request is fetching. The delay grows with the backlog,
-    /// so that at most 1,000 chunks are checked per second.
+    /// Returns the interval between two searches for a chunk's sources. It grows with the backlog, so
+    /// that at most 1,000 chunks are checked per second.
+    #[must_use]
+    pub fn search_interval_ms(&self) -> u64 {
+        BACKOFF_MS.max(self.chunks.len() as u64)
+    }
+
+    /// Reschedules a chunk that another node or request is fetching.
     pub fn postpone(&mut self, id: &ChunkId, now: Tick) {
-        let delay_ms = BACKOFF_MS.max(self.chunks.len() as u64);
-        self.reschedule(id, now.plus_millis(delay_ms));
+        self.reschedule(id, now.plus_millis(self.search_interval_ms()));
     }
 
     /// Records a successful pull.
@@ -286,6 +334,7 @@ impl MissingChunks {
             self.failed += usize::from(missing.failures == 0);
             let backoff_ms = BACKOFF_MS << missing.failures.min(10);
             missing.failures += 1;
+            missing.requested_at = None;
             missing.due = now.plus_millis(backoff_ms.min(BACKOFF_MS_MAX));
             self.order.insert((missing.due, *id));
         }
@@ -411,6 +460,8 @@ mod tests {
         // The evicted chunk may have become available by the time of the rescan.
         assert_eq!(missing.scan_cursor(at(RESCAN_DELAY_MS)), None);
         assert_eq!(missing.scan_cursor(at(RESCAN_DELAY_MS + 1)), Some(None));
+        missing.retry_failed(at(2));
+        assert_eq!(missing.scan_cursor(at(2)), Some(None), "a node has reconnected");
         missing.on_scan_page(Vec::new(), None, at(RESCAN_DELAY_MS + 1));
         assert_eq!(missing.estimated_count(), capacity);
     }

@@ -7,15 +7,19 @@ use std::time::Duration;
 
 use crate::model::tick::Tick;
 
-/// Initial and minimum size. Covers the round trip of a link of up to 50 Mbit/s.
-pub const SIZE_MIN: usize = 4;
+/// Initial size, and the minimum unless the link is very slow. Covers the round trip of a link of up to
+/// 50 Mbit/s.
+pub const SIZE_INITIAL: usize = 4;
 /// Maximum size. At 1 MiB per response, covers two round trips of 100 ms at 1 Gbit/s.
 const SIZE_MAX: usize = 32;
 /// Duration of a request below which the window grows. Allows for several retransmissions.
 const DURATION_MIN: Duration = Duration::from_secs(2);
-/// Duration above which the window shrinks. The window can double before the durations reflect its
+/// Duration above which the window shrinks. The window can triple before the durations reflect its
 /// size, so a lower value would make it oscillate.
 const DURATION_MAX: Duration = Duration::from_secs(4);
+/// Duration from which the window halves, down to one request. Otherwise, requests that share a very
+/// slow link could all time out, and start over forever.
+const DURATION_SLOW: Duration = Duration::from_secs(10);
 
 /// A sliding window that holds two to four seconds of transfers.
 #[derive(Debug)]
@@ -29,7 +33,7 @@ pub struct TransferWindow {
 impl Default for TransferWindow {
     fn default() -> Self {
         Self {
-            size: SIZE_MIN,
+            size: SIZE_INITIAL,
             spacing: Duration::ZERO,
             next_start: Tick::default(),
         }
@@ -52,10 +56,27 @@ impl TransferWindow {
 
     /// Records the duration of a successful request, excluding its delay.
     pub fn on_completed(&mut self, duration: Duration) {
-        let size = self.size + usize::from(duration < DURATION_MIN) - usize::from(duration > DURATION_MAX);
-        self.size = size.clamp(SIZE_MIN, SIZE_MAX);
+        if duration < DURATION_MIN {
+            self.size = (self.size + 2).min(SIZE_MAX);
+        } else if duration <= DURATION_MAX {
+            self.size += usize::from(self.size < SIZE_INITIAL);
+        } else if duration < DURATION_SLOW {
+            self.size -= usize::from(self.size > SIZE_INITIAL);
+        } else {
+            self.size = self.size.div_ceil(2);
+        }
         // Twice the current rate, so that the spacing never limits throughput.
         self.spacing = duration.min(DURATION_MAX) / (2 * self.size as u32);
+    }
+
+    /// Records a request that failed or became unnecessary. Later requests start without delay, because
+    /// thousands may end in the same way.
+    pub fn on_aborted(&mut self, duration: Duration) {
+        if duration >= DURATION_SLOW {
+            self.size = self.size.div_ceil(2);
+        }
+        self.spacing = Duration::ZERO;
+        self.next_start = Tick::default();
     }
 }
 
@@ -98,6 +119,23 @@ mod tests {
             let (busy_percent, _) = simulate(delay_ms, megabits);
             assert!(busy_percent >= 95, "{busy_percent}% of {megabits} Mbit/s");
         }
-        assert_eq!(simulate(100, 5).1, SIZE_MIN);
+        assert_eq!(simulate(100, 5).1, SIZE_INITIAL);
+        assert_eq!(simulate(100, 1).1, 1);
+    }
+
+    #[test]
+    fn timeouts_shrink_the_window_and_failures_are_not_paced() {
+        let mut window = TransferWindow::default();
+        window.on_completed(DURATION_MAX);
+        for (duration, size) in [
+            (Duration::ZERO, 4),
+            (DURATION_SLOW, 2),
+            (DURATION_SLOW, 1),
+            (DURATION_SLOW, 1),
+        ] {
+            window.on_aborted(duration);
+            assert_eq!(window.size(), size);
+            assert_eq!(window.schedule(Tick::default()), Duration::ZERO);
+        }
     }
 }

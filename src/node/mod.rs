@@ -50,6 +50,8 @@ pub(crate) mod metrics_page;
 mod missing_objects_test;
 mod object_metrics;
 #[cfg(test)]
+mod object_transfer_test;
+#[cfg(test)]
 mod objects_test;
 mod open;
 mod open_files;

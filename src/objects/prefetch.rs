@@ -87,7 +87,10 @@ impl Prefetcher {
             let delay = window.lock().schedule(replicas.now());
             sleep(delay).await;
             let started_at = Instant::now();
-            let bytes = replicas.chunk(partition, id).await.ok()?;
+            let Ok(bytes) = replicas.chunk(partition, id).await else {
+                window.lock().on_aborted(started_at.elapsed());
+                return None;
+            };
             window.lock().on_completed(started_at.elapsed());
             Some((bytes, permit))
         }))

@@ -33,7 +33,7 @@ use crate::topology::group_table::GroupTable;
 
 /// Throttles scans and fetches within the region while client requests are in flight.
 const THROTTLE: Throttle = Throttle::new(3).at_most(Duration::from_millis(50));
-/// Interval at which a download checks whether a client's request has fetched its chunks.
+/// Interval at which a download checks whether a client's request is fetching its chunks.
 const OBSOLETE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of one request to a source.
@@ -162,7 +162,12 @@ impl ChunkPuller {
         let ids: Vec<ChunkId> = pulls.iter().map(|pull| pull.id).collect();
         let received = tokio::select! {
             biased;
-            () = self.wait_until_obsolete(&ids) => return download,
+            () = self.wait_until_obsolete(&ids) => {
+                for id in &ids {
+                    self.chunks.backlog().postpone(id, self.clock.tick());
+                }
+                return download;
+            }
             received = self.replicator.get_chunks(&source, &ids, Priority::Background) => received,
         };
         let received = received.unwrap_or_else(|error| {
@@ -201,21 +206,27 @@ impl ChunkPuller {
         pulls.retain(|pull| {
             let is_deposed = pull.plan.is_leader && !self.groups.leads_group(pull.plan.partition);
             let mut backlog = self.chunks.backlog();
-            if is_deposed || !missing.contains(&pull.id) {
+            if is_deposed || pull.is_expired(now) || !missing.contains(&pull.id) {
                 backlog.reschedule(&pull.id, now);
                 return false;
             }
             let is_claimed = backlog.claimed.contains(&pull.id);
             if is_claimed {
                 backlog.postpone(&pull.id, now);
+            } else {
+                backlog.record_request(&pull.id, now);
             }
             !is_claimed
         });
     }
 
-    /// Waits until none of `ids` is in the backlog.
+    /// Waits until each of `ids` has left the backlog or is being fetched for a client.
     async fn wait_until_obsolete(&self, ids: &[ChunkId]) {
-        let is_needed = || ids.iter().any(|id| self.chunks.backlog().contains(id));
+        let is_needed = || {
+            let backlog = self.chunks.backlog();
+            ids.iter()
+                .any(|id| backlog.contains(id) && !backlog.claimed.contains(id))
+        };
         while is_needed() {
             sleep(OBSOLETE_POLL_INTERVAL).await;
         }

@@ -20,6 +20,8 @@ pub(super) struct PullPlan {
     pub(super) sources: Vec<ChunkSource>,
     /// Whether further sources are omitted, because the leader or a hub fetches from them.
     pub(super) is_restricted: bool,
+    /// Whether the sources bypass the leader or a hub.
+    pub(super) is_bypass: bool,
 }
 
 /// A missing chunk and the source to request it from.
@@ -29,6 +31,9 @@ pub(super) struct Pull {
     /// Index of the source that is expected to have the chunk.
     first: usize,
     failures: usize,
+    /// Time at which a queued bypass returns to the backlog. Otherwise, every node would fetch the whole
+    /// backlog after an outage.
+    expires_at: Option<Tick>,
 }
 
 impl Pull {
@@ -38,12 +43,17 @@ impl Pull {
             plan: Arc::clone(plan),
             first,
             failures: 0,
+            expires_at: None,
         }
     }
 
     pub(super) fn source(&self) -> &ChunkSource {
         let sources = &self.plan.sources;
         &sources[(self.first + self.failures) % sources.len()]
+    }
+
+    pub(super) fn is_expired(&self, now: Tick) -> bool {
+        self.expires_at.is_some_and(|at| now >= at)
     }
 
     /// Switches to the next source. Returns `false` if all sources have failed.
@@ -67,6 +77,17 @@ pub(super) struct PullQueue {
 }
 
 impl PullQueue {
+    /// Queues a pull. A node that bypasses its leader or hub works through the backlog in reverse, so
+    /// that the two nodes fetch different chunks.
+    pub(super) fn push(&mut self, mut pull: Pull, bypass_until: Tick) {
+        if pull.plan.is_bypass {
+            pull.expires_at = Some(bypass_until);
+            self.waiting.push_front(pull);
+        } else {
+            self.waiting.push_back(pull);
+        }
+    }
+
     /// Takes the chunks for the next request, if fewer than `limit` requests are in flight and the
     /// window has room.
     pub(super) fn next_request(&mut self, limit: usize) -> Option<Vec<Pull>> {
@@ -95,14 +116,33 @@ impl PullQueue {
 mod tests {
     use super::*;
 
-    #[test]
-    fn small_chunks_share_a_request_and_each_completion_frees_the_window() {
-        let plan = Arc::new(PullPlan {
+    fn plan(is_bypass: bool) -> Arc<PullPlan> {
+        Arc::new(PullPlan {
             partition: PartitionId(0),
             is_leader: true,
             sources: vec![ChunkSource::Packs],
             is_restricted: false,
-        });
+            is_bypass,
+        })
+    }
+
+    #[test]
+    fn bypass_runs_in_reverse_and_expires() {
+        let ids = [b"a", b"b"].map(|bytes| ChunkId::in_default_scope(bytes));
+        let deadline = Tick::from_millis(5);
+        for (is_bypass, first) in [(false, ids[0]), (true, ids[1])] {
+            let mut queue = PullQueue::default();
+            for id in ids {
+                queue.push(Pull::new(id, &plan(is_bypass), 0), deadline);
+            }
+            let pulls = queue.next_request(1).unwrap();
+            assert_eq!((pulls[0].id, pulls[0].is_expired(deadline)), (first, is_bypass));
+        }
+    }
+
+    #[test]
+    fn small_chunks_share_a_request_and_each_completion_frees_the_window() {
+        let plan = plan(false);
         let mut queue = PullQueue::default();
         let ids = (0..1000_u32).map(|number| ChunkId::in_default_scope(&number.to_be_bytes()));
         queue.waiting.extend(ids.map(|id| Pull::new(id, &plan, 0)));
@@ -114,6 +154,6 @@ mod tests {
         assert_eq!(sizes(&mut queue), [1; 4]);
         queue.in_flight -= 1;
         queue.on_delivered(32 * 1024, Duration::from_millis(100), Tick::default());
-        assert_eq!(sizes(&mut queue), [32; 2]);
+        assert_eq!(sizes(&mut queue), [32; 3]);
     }
 }

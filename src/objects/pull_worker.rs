@@ -1,7 +1,7 @@
 //! The background worker that keeps a window of chunk requests in flight to each source
 //! (decision 0109). A run never waits for the network.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,12 +22,14 @@ use crate::ports::clock::Clock as _;
 use crate::storage::new_references::NewReferences;
 use crate::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Worker};
 
-/// Delay before retrying after a store error.
+/// Delay before retrying after a store error, and interval between checks for reconnected nodes.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum wait for new chunk references while no chunks are missing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Number of concurrent searches for sources above which due chunks wait, and form larger searches.
 const SEARCHES_MAX: usize = 128;
+/// Minimum time for which a pull that bypasses the leader or a hub stays queued.
+const BYPASS_MS: u64 = 3000;
 
 /// The supervised instance of a [`ChunkPuller`]. Dropping it cancels its requests.
 pub(crate) struct PullWorker {
@@ -41,6 +43,8 @@ pub(crate) struct PullWorker {
     /// Keyed by [`ChunkSource::node`].
     queues: BTreeMap<Option<NodeId>, PullQueue>,
     downloads: JoinSet<Download>,
+    /// The nodes that were connected at the last check. Updated only while pulls are failing.
+    connected: BTreeSet<NodeId>,
     /// Scan cursor at the last error, until the restarted scan has passed that cursor.
     failed_at: Option<ChunkId>,
     /// The last chunk that could not be stored, until that chunk leaves the backlog.
@@ -57,6 +61,7 @@ impl Worker for PullWorker {
             .check_writable(limits::CHUNK_BYTES_MAX as u64)
             .is_ok();
         self.collect_results();
+        self.retry_after_reconnection();
         if is_writable {
             self.start_downloads();
         }
@@ -81,6 +86,9 @@ impl Worker for PullWorker {
         activity.set_progress(backlog.pulled, Some(backlog.pulled + backlog.estimated_count()));
         Ok(match backlog.next_due() {
             _ if !is_writable || self.searches.len() >= SEARCHES_MAX => Next::After(RETRY_DELAY),
+            Some(due) if backlog.has_failed_pulls() => {
+                Next::After(due.duration_since(puller.clock.tick()).min(RETRY_DELAY))
+            }
             Some(due) => Next::After(due.duration_since(puller.clock.tick())),
             None => Next::Scheduled,
         })
@@ -117,6 +125,7 @@ impl PullWorker {
                 found,
                 queues: BTreeMap::new(),
                 downloads: JoinSet::new(),
+                connected: BTreeSet::new(),
                 failed_at: None,
                 unstored: None,
                 store_error: None,
@@ -136,9 +145,26 @@ impl PullWorker {
         }
     }
 
+    /// Ends the backoff of failed pulls if a node has connected since the last check.
+    fn retry_after_reconnection(&mut self) {
+        if !self.puller.chunks.backlog().has_failed_pulls() {
+            return;
+        }
+        let nodes = self.puller.replicator.all_sources().into_iter().flatten();
+        let connected: BTreeSet<NodeId> = nodes.filter_map(|(_, source)| source?.node()).collect();
+        if !connected.is_subset(&self.connected) {
+            self.puller
+                .chunks
+                .backlog()
+                .retry_failed(self.puller.clock.tick());
+        }
+        self.connected = connected;
+    }
+
     fn enqueue(&mut self, pull: Pull) {
         let queue = self.queues.entry(pull.source().node()).or_default();
-        queue.waiting.push_back(pull);
+        let bypass_ms = BYPASS_MS.max(self.puller.chunks.backlog().search_interval_ms());
+        queue.push(pull, self.puller.clock.tick().plus_millis(bypass_ms));
     }
 
     fn on_downloaded(&mut self, joined: Result<Download, JoinError>) {
@@ -151,6 +177,8 @@ impl PullWorker {
         queue.in_flight -= 1;
         if let Some(average_bytes) = download.average_bytes {
             queue.on_delivered(average_bytes, download.duration, now);
+        } else {
+            queue.window.on_aborted(download.duration);
         }
         for pull in download.remaining.into_iter().rev() {
             queue.waiting.push_front(pull);
@@ -175,7 +203,7 @@ impl PullWorker {
             .values()
             .filter(|queue| !queue.waiting.is_empty())
             .count();
-        let limit = (limits::PULLS_MAX / busy.max(1)).max(transfer_window::SIZE_MIN);
+        let limit = (limits::PULLS_MAX / busy.max(1)).max(transfer_window::SIZE_INITIAL);
         for queue in self.queues.values_mut() {
             while let Some(pulls) = queue.next_request(limit) {
                 let delay = queue.window.schedule(self.puller.clock.tick());
@@ -219,7 +247,8 @@ impl PullWorker {
             preferred.retain(|source| !replicator.is_behind_hub(source));
         }
         let delivered_at = |source: &ChunkSource| self.queues.get(&source.node())?.delivered_at;
-        let delivered_at = preferred.iter().filter_map(delivered_at).max();
+        let upstream = preferred.iter().filter(|source| source.is_remote() == is_leader);
+        let delivered_at = upstream.filter_map(delivered_at).max();
         let now = self.puller.clock.tick();
         let mut recent = Vec::new();
         let mut overdue = Vec::new();
@@ -232,6 +261,7 @@ impl PullWorker {
             }
         }
         let source_count = all.len();
+        let preferred_count = preferred.len();
         for (ids, sources) in [(recent, preferred), (overdue, all)] {
             if ids.is_empty() {
                 continue;
@@ -240,6 +270,7 @@ impl PullWorker {
                 partition,
                 is_leader,
                 is_restricted: sources.len() < source_count,
+                is_bypass: sources.len() > preferred_count,
                 sources,
             };
             let puller = Arc::clone(&self.puller);

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::Admission;
 use crate::admission::pools::Queue;
+use crate::coordinator::chunk_reads::ChunkReads;
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
 use crate::coordinator::local_chunks::LocalChunks;
 use crate::model::chunk::Chunk;
@@ -26,7 +27,6 @@ use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion};
 use crate::model::tick::Tick;
 use crate::packs::PackReader;
 use crate::ports::clock::Clock as _;
-use crate::ports::link::Priority;
 use crate::topology::group_table::GroupTable;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::manifest;
@@ -39,7 +39,7 @@ const REGION_TIMEOUT: Duration = Duration::from_millis(500);
 const CLUSTER_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 /// Time for a third region to pull a new object's chunks from an origin that this node cannot reach.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between checks for relayed chunks and failed links.
+/// Interval between checks for relayed chunks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns `true` after a delay if a missing chunk may still arrive in a third region. A row can
@@ -309,6 +309,9 @@ async fn fetch_from_peers(
     if let Some(chunk) = Box::pin(local_chunks.packs.read_striped(id)).await {
         return Ok(chunk.bytes().clone());
     }
+    if let Some(bytes) = local_chunks.wait_for_pull(id).await {
+        return Ok(bytes);
+    }
     let _claim = local_chunks.claim(&[id]);
     let Some((source, chunk)) = Box::pin(find_chunk(&replicator, partition, id)).await else {
         return Err(chunk_unavailable(&local_chunks.packs, id).await);
@@ -330,13 +333,21 @@ async fn find_chunk(
     id: ChunkId,
 ) -> Option<(ChunkSource, Chunk)> {
     let started_at = Instant::now();
+    let reads = ChunkReads(replicator);
+    let mut has_tried_leader = false;
     let suspected = loop {
         let mut suspected = Vec::new();
         for source in replicator.chunk_sources(partition, true) {
+            if source.is_remote() && !std::mem::replace(&mut has_tried_leader, true) {
+                let found = reads.through_leader(partition, id).await;
+                if found.is_some() {
+                    return found;
+                }
+            }
             let downloaded = tokio::select! {
                 biased;
-                () = wait_for_link_failure(&replicator.peers, &source) => None,
-                chunk = download(replicator, &source, id) => Some(chunk),
+                () = reads.wait_for_link_failure(&source) => None,
+                chunk = reads.download(&source, id) => Some(chunk),
             };
             match downloaded {
                 Some(Some(chunk)) => return Some((source, chunk)),
@@ -349,29 +360,10 @@ async fn find_chunk(
         }
     };
     for source in suspected {
-        let downloaded = download(replicator, &source, id).await;
+        let downloaded = reads.download(&source, id).await;
         if let Some(chunk) = downloaded {
             return Some((source, chunk));
         }
     }
     None
-}
-
-async fn wait_for_link_failure(peers: &PeerRegions, source: &ChunkSource) {
-    let ChunkSource::Link(connection) = source else {
-        return std::future::pending().await;
-    };
-    while peers.is_alive(connection.as_ref()) {
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-async fn download(replicator: &ChunkReplicator, source: &ChunkSource, id: ChunkId) -> Option<Chunk> {
-    match replicator.get_chunks(source, &[id], Priority::Foreground).await {
-        Ok(chunks) => chunks.into_iter().next().flatten(),
-        Err(error) => {
-            tracing::debug!(%id, %error, "failed to fetch a chunk from a node");
-            None
-        }
-    }
 }

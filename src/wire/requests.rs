@@ -140,7 +140,8 @@ pub enum ChunkRequest {
     /// Like [`Self::Get`], but returns each chunk's length and its bytes, which are compressed if they
     /// are shorter. Used between regions, at feature level 3.
     Pull(Vec<ChunkId>),
-    /// Like [`Self::Pull`], but a client is waiting for the chunks.
+    /// Like [`Self::Pull`], but a client is waiting. A leader or hub that is missing the chunk fetches
+    /// it first.
     Read(Vec<ChunkId>),
 }
 

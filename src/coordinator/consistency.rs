@@ -309,6 +309,8 @@ impl<'a> Guard<'a> {
         if leader == Some(self.guarantees.identity.node) {
             let quorum = &self.guarantees.global_quorum;
             if quorum.needs_majority(self.execution.request, self.execution.level) {
+                // Any backlog travels while the majority is queried.
+                quorum.expedite(self.execution.scope);
                 Box::pin(self.order_after_majority()).await?;
             }
             Ok(RoutingDecision::Local(self))

@@ -13,6 +13,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::replicas::SHIPMENT_TIMEOUT;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::{PartitionId, RegionId};
+use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
 use crate::model::replication::leadership::RegionResponses;
@@ -28,6 +29,9 @@ use crate::topology::link::Link;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_region::{self, PeerRegion};
 use crate::topology::peer_regions::{PeerEpoch, PeerRegions};
+
+/// Interval at which a waiting write renews the precedence of its partition.
+const EXPEDITE_INTERVAL: Duration = Duration::from_millis(limits::EXPEDITE_MS / 4);
 
 /// Waits for a majority of regions on behalf of reads and writes.
 pub(crate) struct GlobalQuorum {
@@ -65,16 +69,33 @@ impl GlobalQuorum {
             || self.namespaces.is_lock_decision(request)
     }
 
+    /// Ships the pending commits of `scope` at once, ahead of the backlogs of other partitions.
+    pub(super) fn expedite(&self, scope: PartitionScope) {
+        for partition in scope.partitions(self.identity.partitions) {
+            self.shippers.expedite(partition);
+        }
+    }
+
     /// Waits until a majority of regions has durably applied every change that this region
     /// committed before the call. A write that changed nothing relies on the changes of other
     /// regions, such as an earlier delete, so it waits for those changes too.
     pub(super) async fn wait_for_majority(&self, scope: PartitionScope, written: &WriteResult) {
+        let mut acknowledged = std::pin::pin!(self.wait_for_acknowledgments(scope, written));
+        loop {
+            self.expedite(scope);
+            if tokio::time::timeout(EXPEDITE_INTERVAL, acknowledged.as_mut())
+                .await
+                .is_ok()
+            {
+                return;
+            }
+        }
+    }
+
+    async fn wait_for_acknowledgments(&self, scope: PartitionScope, written: &WriteResult) {
         let is_local_commit = written
             .version()
             .is_some_and(|version| version.region == self.identity.region);
-        for partition in scope.partitions(self.identity.partitions) {
-            self.shippers.expedite(partition);
-        }
         if mutation::is_on(Mutation::RespondBeforeMajority) {
             return;
         }

@@ -17,10 +17,12 @@ use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::replication::inbox::MissingRange;
 use crate::model::vector::Dot;
+use crate::partition::apply_window::ApplyWindow;
 use crate::partition::message::{Origin, PartitionMessage};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, LinkError};
+use crate::ports::response_window::acknowledge_frame;
 use crate::ports::stall::detect_stall;
 use crate::telemetry::violations::{Violation, Violations};
 use crate::topology::group_table::GroupTable;
@@ -32,6 +34,8 @@ use crate::wire::messages::{Batch, Message};
 
 /// Interval between checks for whether the source of a fetch has become unreachable.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Size after which a fetch ends if it delays other fetches or duplicates log shipping.
+const TURN_BYTES: usize = limits::HELD_BYTES_MAX / 2;
 
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
@@ -206,6 +210,15 @@ impl Fetcher {
         })
     }
 
+    /// Returns whether other fetches may be waiting, or `commits` have arrived by another path.
+    fn should_yield(&self, partition: PartitionId, commits: &[EncodedCommit]) -> bool {
+        let is_new = |sent: &EncodedCommit| {
+            self.partitions
+                .is_missing(partition, &sent.commit.change_meta(0).dot)
+        };
+        self.permits.available_permits() == 0 || !commits.iter().any(is_new)
+    }
+
     async fn fetch_from(
         &self,
         connection: &Arc<dyn Connection>,
@@ -227,7 +240,9 @@ impl Fetcher {
             last_seq,
         };
         stream.sender.send(request.encode()).await?;
-        let (mut fetched, mut bytes) = (0, 0);
+        let mut window = ApplyWindow::new(&self.partitions, &self.peers);
+        let mut fetched = 0;
+        let mut bytes = 0;
         while let Some(frame) = stream.receiver.receive().await? {
             match Message::decode(&frame)? {
                 Message::Fetched(packed) => {
@@ -237,6 +252,8 @@ impl Fetcher {
                     }
                     let commits = requested_commits(partition, missing, packed)?;
                     fetched += commits.len();
+                    let has_room = window.reserve(partition, &commits).await;
+                    let should_yield = self.should_yield(partition, &commits);
                     // No receipts are needed, because any commits still missing are fetched again.
                     let origin = Origin {
                         region,
@@ -248,10 +265,11 @@ impl Fetcher {
                         permit: None,
                     });
                     bytes += frame.len();
-                    // Stop before overflowing the inbox. The rest is fetched later.
-                    if bytes >= limits::HELD_BYTES_MAX / 2 {
+                    // The rest is fetched later.
+                    if !has_room || (should_yield && bytes >= TURN_BYTES) {
                         return Ok(fetched);
                     }
+                    acknowledge_frame(&mut stream).await;
                 }
                 Message::FetchEnd { complete: true } => return Ok(fetched),
                 Message::FetchEnd { complete: false } => return Err(FetchError::Incomplete),

@@ -6,7 +6,7 @@ use super::*;
 use crate::ports::link::Stream;
 use crate::ports::link_conformance::within;
 use crate::replication::kit_test::{
-    MemoryConnection, P, TestNode, commit, dot, next_message, run_all_tasks, vector,
+    MemoryConnection, P, TestNode, commit, dot, large_commit, next_message, run_all_tasks, vector,
 };
 use crate::wire::messages::{Batch, Commits};
 
@@ -82,6 +82,39 @@ async fn fetch_tries_known_holder_then_other_nodes() {
     respond(&mut streams[0], false).await;
     respond(&mut streams[1], true).await;
     assert_eq!(fetching.await.unwrap(), (true, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_fetch_continues_while_the_partition_applies_it() {
+    for (is_applying, expected_offers) in [(true, 20), (false, 8)] {
+        let node = TestNode::start(1, &[("eu", 1)]).await;
+        let mut streams = connect(&node, "eu-1");
+        let fetcher = Fetcher::from(&*node.handles);
+        let range = MissingRange {
+            last_seq: 20,
+            ..missing()
+        };
+        let mut offers = 0;
+        let fetching = fetcher.fetch(P, &range, |_| {
+            offers += 1;
+            if is_applying {
+                node.set_applied(P, &[dot("eu", offers)]);
+            }
+        });
+        let serving = async {
+            let mut stream = streams.recv().await.unwrap();
+            for seq in 1..=20 {
+                let parts = vec![(P, vec![large_commit(dot("eu", seq)).bytes])];
+                let batch = Message::Fetched(Batch::Plain(Commits { parts }));
+                stream.sender.send(batch.encode()).await.unwrap();
+            }
+            let end = Message::FetchEnd { complete: true };
+            stream.sender.send(end.encode()).await.unwrap();
+            stream
+        };
+        let (is_fetched, _stream) = futures_util::future::join(fetching, serving).await;
+        assert_eq!((is_fetched, offers), (true, expected_offers));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,6 +7,7 @@
 
 mod actor;
 mod apply_queue;
+pub(crate) mod apply_window;
 mod catalogs;
 pub(crate) mod conflict_log;
 mod engine;

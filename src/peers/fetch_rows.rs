@@ -20,6 +20,7 @@ use crate::ports::blocking::{BlockingTaskError, BlockingWork};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::entropy::Entropy;
 use crate::ports::link::{Connection, Stream};
+use crate::ports::response_window::acknowledge_frame;
 use crate::ports::stall::detect_stall;
 use crate::storage::partition::{IncomingRows, PartitionPlacement, SnapshotError};
 use crate::wire::messages::Message;
@@ -176,12 +177,7 @@ impl RowFetch<'_> {
             Message::ResponsePart(chunk) => chunk,
             other => return Err(response_error(other).into()),
         };
-        // Lets the peer send another chunk. The peer stops reading after its last chunk.
-        let _ = self
-            .stream
-            .sender
-            .send(Message::Acknowledge(Vec::new()).encode())
-            .await;
+        acknowledge_frame(&mut self.stream).await;
         let bytes = chunk.clone();
         // A chunk contains thousands of rows, so validate it on the blocking pool.
         let validate = move || {

@@ -8,13 +8,12 @@ use tokio::time::Instant;
 
 use crate::admission::Admissions;
 use crate::health::scrub::ScrubState;
-use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{PartitionId, RegionId};
-use crate::model::limits;
 use crate::model::repair::RowSelection;
 use crate::ports::blocking::BlockingTaskError;
 use crate::ports::error_chain;
 use crate::ports::link::{LinkError, Stream};
+use crate::ports::response_window::{ResponseWindow, ResponseWindows};
 use crate::ports::store::Store;
 use crate::storage::Database;
 use crate::storage::partition::{ReadError, Scrub, SnapshotSource, SourceError};
@@ -60,9 +59,14 @@ pub(crate) struct RowServer {
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) scrub: Arc<ScrubState>,
     pub(crate) admissions: Arc<Admissions>,
+    pub(crate) windows: Arc<ResponseWindows>,
 }
 
 impl RowServer {
+    pub(crate) fn open_window(&self) -> ResponseWindow {
+        self.windows.open(self.peers.levels.active())
+    }
+
     /// Handles [`Message::GetRows`] or [`Message::GetDigest`] from a node in region `requester`,
     /// responding with the data or an error. If the requester goes away, only this stream is
     /// affected.
@@ -152,9 +156,7 @@ impl RowServer {
         if held.is_none() || self.groups.replica_generation(partition) != held {
             return Err(ServeError::Closed);
         }
-        // Earlier releases do not acknowledge chunks.
-        let has_window = self.peers.levels.active() >= FeatureLevel::V3;
-        let mut sent_chunks = 0;
+        let mut window = self.open_window();
         loop {
             let started = Instant::now();
             let read = move || {
@@ -169,13 +171,8 @@ impl RowServer {
             // Exclude the time spent sending.
             let delay = THROTTLE.delay(started);
             if let Some((frame, is_last)) = frame? {
-                let is_window_full = has_window && sent_chunks >= limits::RESYNC_WINDOW_CHUNKS;
-                if is_window_full && stream.receiver.receive().await?.is_none() {
-                    return Ok(());
-                }
-                stream.sender.send(frame).await?;
-                sent_chunks += 1;
-                if is_last {
+                let is_open = window.send(stream, frame).await?;
+                if !is_open || is_last {
                     return Ok(());
                 }
             }

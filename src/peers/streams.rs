@@ -11,8 +11,9 @@ use crate::wire::requests::ChunkRequest;
 pub(crate) fn priority(first: &Message) -> Priority {
     match first {
         Message::Hello(_) => Priority::Control,
-        Message::GetRows { .. } => Priority::Background,
-        Message::Fetch { .. } => Priority::Foreground,
+        // Clients wait for a resync, but not for a comparison of digest leaves.
+        Message::GetRows { wanted, .. } if !wanted.leaves.is_empty() => Priority::Background,
+        Message::GetRows { .. } | Message::Fetch { .. } => Priority::Foreground,
         Message::StreamRequest(request) => match ChunkRequest::peek(request) {
             Some(ChunkRequest::Pull(_)) => Priority::Background,
             Some(ChunkRequest::Read(_) | ChunkRequest::Get(_)) => Priority::Foreground,

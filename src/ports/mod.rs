@@ -10,6 +10,7 @@ pub mod clock;
 pub mod cold;
 pub mod entropy;
 pub mod link;
+pub(crate) mod response_window;
 pub mod shards;
 pub mod spans;
 pub(crate) mod stall;

@@ -7,17 +7,15 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use crate::model::change::EncodedCommit;
-use crate::model::hubs::HubLayout;
 use crate::model::ids::RegionId;
 use crate::model::limits;
 use crate::model::replication::vector_stream::VectorStream;
-use crate::model::vector::Dot;
+use crate::partition::apply_window::ApplyWindow;
 use crate::partition::{Origin, PartitionHandle, PartitionMessage, Receipts};
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::unexpected;
 use crate::ports::clock::ClusterClock;
 use crate::ports::link::Stream;
-use crate::replication::apply_window::ApplyWindow;
 use crate::replication::lane::LaneReceipts;
 use crate::telemetry::tracer::Tracer;
 use crate::telemetry::violations::{Violation, Violations};
@@ -25,6 +23,7 @@ use crate::topology::group_table::GroupTable;
 use crate::topology::link::Link;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_node::PeerNode;
+use crate::topology::peer_regions::PeerRegions;
 use crate::wire::batch;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Batch, Message, RewindReason};
@@ -32,7 +31,7 @@ use crate::wire::messages::{Batch, Message, RewindReason};
 /// Serves the lanes of inbound connections.
 pub(crate) struct CommitReceiver {
     pub(crate) region: RegionId,
-    pub(crate) hubs: HubLayout,
+    pub(crate) peers: Arc<PeerRegions>,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) partitions: Arc<PartitionTable>,
@@ -52,9 +51,9 @@ impl CommitReceiver {
             mut receiver,
         } = stream;
         let queue = Arc::new(Semaphore::new(limits::REMOTE_COMMITS_QUEUED_MAX));
-        let vectors = VectorStream::new(!self.hubs.is_mesh());
+        let vectors = VectorStream::new(!self.peers.routing.layout.is_mesh());
         let receive = async {
-            let mut window = ApplyWindow::default();
+            let mut window = ApplyWindow::new(&self.partitions, &self.peers);
             while let Some(frame) = receiver.receive().await? {
                 match Message::decode(&frame)? {
                     Message::Batch(packed) => {
@@ -80,7 +79,7 @@ impl CommitReceiver {
         packed: Batch,
         receipts: &Arc<LaneReceipts>,
         queue: &Arc<Semaphore>,
-        window: &mut ApplyWindow,
+        window: &mut ApplyWindow<'_>,
     ) -> Result<(), ConnectionError> {
         for (partition, encoded) in batch::unpack(packed)?.parts {
             let Some(handle) = self.handles.get(usize::from(partition.0)) else {
@@ -106,10 +105,7 @@ impl CommitReceiver {
             let failure = self
                 .check_origins(peer, &mut commits)
                 .or(failure.map(|error| error.to_string()));
-            if let Some(last) = commits.last().map(last_change) {
-                let bytes = commits.iter().map(|sent| sent.bytes.len()).sum();
-                window.reserve(&self.partitions, partition, last, bytes).await;
-            }
+            window.reserve(partition, &commits).await;
             let permits = commits.len().clamp(1, limits::REMOTE_COMMITS_QUEUED_MAX);
             let permits = u32::try_from(permits).expect("clamped to a small limit");
             let permit = Arc::clone(queue).acquire_many_owned(permits).await.ok();
@@ -141,21 +137,14 @@ impl CommitReceiver {
     /// such changes must be [fetched](crate::partition::fetch).
     fn check_origins(&self, peer: PeerNode, commits: &mut Vec<EncodedCommit>) -> Option<String> {
         let mut origins = commits.iter().map(|sent| sent.commit.origin);
-        let may_ship =
-            |origin| origin == peer.region || (self.hubs.is_hub(peer.region) && origin != self.region);
+        let is_hub = self.peers.routing.layout.is_hub(peer.region);
+        let may_ship = |origin| origin == peer.region || (is_hub && origin != self.region);
         let first = origins.position(|origin| !may_ship(origin.region))?;
         let (region, origin) = (peer.region, commits[first].commit.origin);
         commits.truncate(first);
         let detail = format!("{region} sent unsolicited changes from {origin}");
         self.violations.record(Violation::ForeignChanges, &peer, &detail);
         Some(detail)
-    }
-}
-
-fn last_change(sent: &EncodedCommit) -> Dot {
-    Dot {
-        replica: sent.commit.origin,
-        seq: sent.commit.last_seq(),
     }
 }
 

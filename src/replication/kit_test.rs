@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use crate::catalog::access::AccessRules;
 use crate::config::ReplicationOptions;
-use crate::model::change::{Change, Commit, Delta};
+use crate::model::change::{Change, Commit, ConflictPolicy, Content, Delta, EncodedCommit, Replaces};
 use crate::model::digest::RowHasher;
 use crate::model::health::HealthThresholds;
 use crate::model::hlc::{Hlc, WallTime};
@@ -78,6 +78,22 @@ pub(crate) fn commit(last: Dot) -> Commit {
         changes: vec![Change { record, delta }],
         notifications: Vec::new(),
     }
+}
+
+/// Returns a commit of slightly more than 512 KiB.
+pub(crate) fn large_commit(last: Dot) -> EncodedCommit {
+    let mut large = commit(last);
+    large.changes[0].record.record_type = RecordType::Register;
+    large.changes[0].delta = Delta::Register {
+        policy: ConflictPolicy::Lww,
+        replaces: Replaces::Seen,
+        content: Some(Content {
+            content_type: String::new(),
+            payload: vec![0_u8; 512 * 1024].into(),
+            expires_at: None,
+        }),
+    };
+    large.into()
 }
 
 /// An actor that records the messages it receives.
@@ -315,6 +331,12 @@ impl TestNode {
             for dot in dots {
                 builder.add_commit(commit(dot).into()).unwrap();
             }
+        });
+    }
+
+    pub(crate) fn write_large(&self, partition: PartitionId, last: Dot) {
+        self.change(partition, |builder| {
+            builder.add_commit(large_commit(last)).unwrap();
         });
     }
 

@@ -10,7 +10,6 @@
 //! [`PeerRegion`](crate::topology::peer_region::PeerRegion) the state for a whole region. Decisions
 //! about what to fetch from which region belong in `model/replication`.
 
-mod apply_window;
 mod heartbeats;
 mod inbound;
 #[cfg(test)]

@@ -109,6 +109,7 @@ impl QueryServer {
             return Err(DecodeError::new("a fetch", "it refers to a partition that does not exist").into());
         }
         let mut packer = Packer::new(self.compression_level);
+        let mut window = self.rows.open_window();
         let mut next = span.first_seq;
         while next <= span.last_seq {
             let (store, span) = (Arc::clone(&self.database.store), *span);
@@ -132,7 +133,9 @@ impl QueryServer {
                 break;
             };
             packer = returned_packer;
-            stream.sender.send(frame).await?;
+            if !window.send(stream, frame).await? {
+                return Ok(());
+            }
             next = last + 1;
         }
         let complete = next > span.last_seq;

@@ -116,6 +116,8 @@ pub const RECENT_REJECTIONS_MAX: usize = 32;
 
 /// Size above which a partition's commits in flight count as bulk data. Takes 5 ms at 100 Mbit/s.
 pub const BULK_BYTES_MIN: usize = 64 * 1024;
+/// Time for which a partition's backlog has precedence after a request has last waited for it.
+pub const EXPEDITE_MS: u64 = 2_000;
 /// One partition may use at most `1 / UNACKED_SHARES` of the limit on unacknowledged data sent to a
 /// peer. A stalled partition therefore cannot block the others.
 pub const UNACKED_SHARES: usize = 4;
@@ -163,12 +165,12 @@ pub const FETCH_BACKOFF_MS_MAX: u64 = 10_000;
 
 /// Maximum number of partitions that a node resyncs concurrently. Keeps the link busy during requests
 /// and merges. More would need more staging space, and pin more storage snapshots at the source.
-pub const RESYNCS_MAX: usize = 6;
+pub const RESYNCS_MAX: usize = 8;
 /// Maximum number of those partitions that are merged at once, which leaves CPU time for clients.
 pub const RESYNC_MERGES_MAX: usize = 2;
-/// Maximum unacknowledged chunks of a row transfer: three times the data in flight at 300 Mbit/s and
-/// 100 ms. All transfers together must leave room in [`CONNECTION_WINDOW_BYTES`].
-pub const RESYNC_WINDOW_CHUNKS: usize = 12;
+/// Unacknowledged frames, of about 1 MiB each, that a node's responses of rows and commits share. Uses
+/// half of a send buffer, and covers 1 Gbit/s over a round trip of 250 ms.
+pub const RESPONSE_WINDOW_FRAMES: usize = 32;
 /// Granularity, in changes, at which the lag of resync sources is compared. The nearest region wins
 /// a tie. Log shipping quickly delivers the remaining changes.
 pub const RESYNC_SOURCE_LAG_CHANGES_MAX: u64 = 10_000;

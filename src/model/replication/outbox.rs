@@ -12,11 +12,16 @@
 //! peer are ignored, because a peer must not be able to cause a panic.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use crate::model::ids::{PartitionId, RegionId, ReplicaId, Seq};
 use crate::model::limits;
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
+
+/// Maximum bytes in flight that a partition resends to move to the express lane. A partition with more
+/// already has a large share of the bulk lane.
+const RESENT_BYTES_MAX: usize = limits::UNACKED_BYTES_MAX / 8;
 
 #[derive(Debug)]
 struct InFlight {
@@ -62,23 +67,24 @@ impl Load {
         self.bytes -= flight.size_bytes;
     }
 
-    /// Returns whether the unacknowledged changes and bytes are both below their limits divided by
-    /// `divisor`. The next batch may exceed the limits by up to its own size.
-    fn is_under(&self, divisor: usize) -> bool {
-        self.changes < limits::UNACKED_CHANGES_MAX / divisor as u64
-            && self.bytes < limits::UNACKED_BYTES_MAX / divisor
+    /// Returns whether the unacknowledged changes and bytes are both below `shares` times the limits
+    /// of one partition. The next batch may exceed the limits by up to its own size.
+    fn is_under(&self, shares: usize) -> bool {
+        self.changes < limits::UNACKED_CHANGES_MAX / limits::UNACKED_SHARES as u64 * shares as u64
+            && self.bytes < limits::UNACKED_BYTES_MAX / limits::UNACKED_SHARES * shares
     }
 }
 
-/// Determines the lane of a partition, and its precedence in the bulk lane (decision 0110).
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub enum Backlog {
-    /// The partition uses its regular lane.
+/// The kind of lane that carries a partition's commits (decision 0110).
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LaneKind {
+    /// Carries partitions without a backlog.
     #[default]
-    None,
+    Regular,
+    /// Carries the backlogs that requests are waiting for.
+    Express,
+    /// Carries all other backlogs.
     Bulk,
-    /// A request is waiting for a commit at the end of the backlog.
-    Awaited,
 }
 
 /// Shipping state of one partition.
@@ -90,7 +96,9 @@ struct PartitionOutbox {
     in_flight: VecDeque<InFlight>,
     load: Load,
     hold: Option<Hold>,
-    backlog: Backlog,
+    lane: LaneKind,
+    /// Time until which a backlog uses the express lane.
+    expedited_until: Option<Tick>,
     /// Whether the partition is not shipped over this link, because this node or the peer does not
     /// lead it.
     is_unrouted: bool,
@@ -105,7 +113,7 @@ impl PartitionOutbox {
     /// Returns whether more commits may be in flight. If not, shipping resumes on the next
     /// acknowledgment.
     fn has_capacity(&self) -> bool {
-        self.load.is_under(limits::UNACKED_SHARES) && self.in_flight.len() < limits::UNACKED_COMMITS_MAX
+        self.load.is_under(1) && self.in_flight.len() < limits::UNACKED_COMMITS_MAX
     }
 
     fn counts_as_pending(&self) -> bool {
@@ -307,54 +315,66 @@ impl Outbox {
             .sum()
     }
 
-    /// Returns whether the unacknowledged changes and bytes across all partitions are below their
-    /// limits.
+    /// Returns whether the unacknowledged changes and bytes across all partitions are below the limits
+    /// for `lane`. Each kind of lane leaves capacity for the more urgent kinds.
     #[must_use]
-    pub fn has_capacity(&self) -> bool {
-        self.load.is_under(1)
-    }
-
-    /// Returns whether the bulk lane may send. It leaves half of the capacity to the other lanes.
-    #[must_use]
-    pub fn has_bulk_capacity(&self) -> bool {
-        self.load.is_under(2)
+    pub fn has_capacity(&self, lane: LaneKind) -> bool {
+        self.load.is_under(limits::UNACKED_SHARES - lane as usize)
     }
 
     #[must_use]
-    pub fn backlog(&self, partition: PartitionId) -> Backlog {
-        self.share(partition).backlog
+    pub fn lane(&self, partition: PartitionId) -> LaneKind {
+        self.share(partition).lane
     }
 
-    /// Moves a partition to the bulk lane if its regular lane may not carry `bytes` more. Returns
-    /// whether the partition has moved.
+    /// Moves a partition off its regular lane if that lane may not carry `bytes` more. Returns whether
+    /// the partition has moved.
     pub fn divert(&mut self, partition: PartitionId, bytes: usize) -> bool {
         let share = &mut self.shares[usize::from(partition.0)];
-        let is_diverted = share.backlog == Backlog::None && share.load.bytes + bytes > limits::BULK_BYTES_MIN;
+        let is_diverted =
+            share.lane == LaneKind::Regular && share.load.bytes + bytes > limits::BULK_BYTES_MIN;
         if is_diverted {
-            share.backlog = Backlog::Bulk;
+            share.lane = share
+                .expedited_until
+                .map_or(LaneKind::Bulk, |_| LaneKind::Express);
         }
         is_diverted
     }
 
-    /// Gives a partition's backlog precedence until it has been sent.
-    pub fn expedite(&mut self, partition: PartitionId) {
+    /// Gives any backlog of a partition precedence for [`limits::EXPEDITE_MS`].
+    pub fn expedite(&mut self, partition: PartitionId, now: Tick) {
         let share = &mut self.shares[usize::from(partition.0)];
-        if share.backlog == Backlog::Bulk {
-            share.backlog = Backlog::Awaited;
+        share.expedited_until = Some(now.plus(Duration::from_millis(limits::EXPEDITE_MS)));
+        if share.lane == LaneKind::Bulk && share.load.bytes <= RESENT_BYTES_MAX {
+            self.promote(partition, LaneKind::Express);
         }
     }
 
-    /// Records that a partition in the bulk lane has no pending changes. If little is in flight, the
-    /// partition returns to its regular lane, and resends those commits to keep that lane in order.
-    pub fn on_backlog_sent(&mut self, partition: PartitionId) {
-        let share = &mut self.shares[usize::from(partition.0)];
-        if share.load.bytes <= limits::BULK_BYTES_MIN / 4 {
-            share.backlog = Backlog::None;
-            let hold = share.hold.take();
-            self.rewind(partition, hold);
-        } else if share.has_capacity() {
-            share.backlog = Backlog::Bulk;
+    /// Moves the backlogs whose precedence has expired to the bulk lane.
+    pub fn expire_precedence(&mut self, now: Tick) {
+        for share in &mut self.shares {
+            let has_expired = share.expedited_until.take_if(|until| *until <= now).is_some();
+            if has_expired && share.lane == LaneKind::Express {
+                share.lane = LaneKind::Bulk;
+            }
         }
+    }
+
+    /// Records that a diverted partition has no pending changes. If little is in flight, the partition
+    /// returns to its regular lane.
+    pub fn on_backlog_sent(&mut self, partition: PartitionId) {
+        if self.share(partition).load.bytes <= limits::BULK_BYTES_MIN / 4 {
+            self.promote(partition, LaneKind::Regular);
+        }
+    }
+
+    /// Moves a partition to a faster lane. The commits in flight are resent on that lane, because the
+    /// peer cannot apply later commits without them.
+    fn promote(&mut self, partition: PartitionId, lane: LaneKind) {
+        let share = &mut self.shares[usize::from(partition.0)];
+        share.lane = lane;
+        let hold = share.hold.take();
+        self.rewind(partition, hold);
     }
 
     /// Returns whether no changes are in flight.
@@ -428,13 +448,25 @@ mod tests {
         assert!(outbox.divert(P, limits::BULK_BYTES_MIN + 1));
         outbox.sent(P, dot(1), 1, limits::UNACKED_BYTES_MAX / 2);
         outbox.sent(P, dot(2), 1, 100);
-        assert!(outbox.has_capacity() && !outbox.has_bulk_capacity());
-        outbox.expedite(P);
+        assert!(outbox.has_capacity(LaneKind::Express) && !outbox.has_capacity(LaneKind::Bulk));
+        outbox.expedite(P, Tick::default());
         outbox.on_backlog_sent(P);
-        assert_eq!((outbox.backlog(P), next(&outbox)), (Backlog::Awaited, 3));
+        assert_eq!((outbox.lane(P), next(&outbox)), (LaneKind::Bulk, 3));
         outbox.acknowledge(P, &vector(1));
         outbox.on_backlog_sent(P);
-        assert_eq!((outbox.backlog(P), next(&outbox)), (Backlog::None, 2));
+        assert_eq!((outbox.lane(P), next(&outbox)), (LaneKind::Regular, 2));
+    }
+
+    #[test]
+    fn precedence_covers_later_commits_until_it_expires() {
+        let mut outbox = Outbox::new(2);
+        outbox.expedite(P, Tick::default());
+        assert!(outbox.divert(P, limits::BULK_BYTES_MIN + 1));
+        outbox.sent(P, dot(1), 1, limits::BULK_BYTES_MIN + 1);
+        for (now_ms, lane) in [(1, LaneKind::Express), (limits::EXPEDITE_MS, LaneKind::Bulk)] {
+            outbox.expire_precedence(Tick::from_millis(now_ms));
+            assert_eq!((outbox.lane(P), next(&outbox)), (lane, 2));
+        }
     }
 
     #[test]
@@ -559,7 +591,7 @@ mod tests {
         // Both outboxes receive their peer's watermark through heartbeats.
         new.acknowledge(P, &vector(4));
         assert!(old.route(P, false) && new.route(P, true));
-        assert!(old.is_idle() && old.has_capacity() && !old.may_send(P, now));
+        assert!(old.is_idle() && old.has_capacity(LaneKind::Regular) && !old.may_send(P, now));
         assert!(new.may_send(P, now));
         assert_eq!((next(&new), new.pending_changes(P, &[local], &vector(9))), (5, 5));
         // Leadership returns to the old leader.
@@ -600,11 +632,11 @@ mod tests {
         outbox.sent(P, dot(1), 1, limits::UNACKED_BYTES_MAX / limits::UNACKED_SHARES);
         assert!(!outbox.may_send(P, Tick::default()));
         assert!(outbox.may_send(PartitionId(0), Tick::default()));
-        assert!(outbox.has_capacity());
+        assert!(outbox.has_capacity(LaneKind::Regular));
         outbox.sent(PartitionId(0), dot(1), 1, limits::UNACKED_BYTES_MAX);
-        assert!(!outbox.has_capacity());
+        assert!(!outbox.has_capacity(LaneKind::Regular));
         outbox.rewind(PartitionId(0), None);
-        assert!(outbox.has_capacity());
+        assert!(outbox.has_capacity(LaneKind::Regular));
     }
 
     #[test]

@@ -76,7 +76,7 @@ pub(crate) fn links(node: &Handles, handles: &Arc<[PartitionHandle]>, shippers: 
             shippers,
         },
         commits: CommitReceiver {
-            hubs: node.peers.routing.layout.clone(),
+            peers: Arc::clone(&node.peers),
             region: node.identity.region,
             clock: Arc::clone(&node.clock),
             groups: Arc::clone(&node.groups),
@@ -137,6 +137,7 @@ pub(crate) fn resyncer(node: &Handles, handles: &Arc<[PartitionHandle]>, start_e
 
 pub(crate) fn row_server(node: &Handles) -> RowServer {
     RowServer {
+        windows: Arc::default(),
         peers: Arc::clone(&node.peers),
         identity: node.identity,
         database: node.database.clone(),

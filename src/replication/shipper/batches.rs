@@ -90,7 +90,7 @@ pub(super) struct Collected {
     /// Commits in the batch that came from traced requests.
     pub(super) traced: Vec<TracedCommit>,
     pub(super) failures: Vec<(PartitionId, ReadError)>,
-    /// Whether a partition was left out because it has moved to the bulk lane.
+    /// Whether a partition was left out because it has left its regular lane.
     pub(super) has_diverted: bool,
 }
 

@@ -44,7 +44,7 @@ pub(crate) enum ShipperMessage {
 pub(crate) struct Connected {
     /// Channel for heartbeats.
     pub(crate) control: mpsc::Sender<Bytes>,
-    /// One channel for batches per lane. The last of at least two lanes is the bulk lane.
+    /// One channel for batches per lane: the regular lanes, the express lane and the bulk lane.
     pub(crate) lanes: Vec<mpsc::Sender<Bytes>>,
     /// The peer's durably applied version vectors.
     pub(crate) vectors: Vec<PartitionVector>,

@@ -12,9 +12,10 @@ use tokio::sync::mpsc;
 
 use crate::model::hubs::routes::Announcement;
 use crate::model::ids::{PartitionId, RegionId};
+use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::Term;
-use crate::model::replication::outbox::{Backlog, Hold, Outbox};
+use crate::model::replication::outbox::{Hold, LaneKind, Outbox};
 use crate::model::replication::pace::{BatchPacer, ShipTiming};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
@@ -46,6 +47,20 @@ struct Session {
     lanes: Vec<mpsc::Sender<Bytes>>,
 }
 
+impl Session {
+    fn regular_lanes(&self) -> u16 {
+        u16::try_from(self.lanes.len() - 2).expect("the lane count fits in a u8")
+    }
+
+    fn kind_of(&self, lane: u16) -> LaneKind {
+        match lane.checked_sub(self.regular_lanes()) {
+            None => LaneKind::Regular,
+            Some(0) => LaneKind::Express,
+            Some(_) => LaneKind::Bulk,
+        }
+    }
+}
+
 /// State of a shipper actor.
 pub(super) struct Shipper {
     myself: ActorRef<ShipperMessage>,
@@ -72,8 +87,8 @@ pub(super) struct Shipper {
     /// partitions is read first.
     next_lane: u16,
     next_turn: u16,
-    /// The partition that the bulk lane served last, apart from awaited partitions.
-    last_bulk: PartitionId,
+    /// The partitions that the express lane and the bulk lane served last.
+    last_served: BTreeMap<LaneKind, PartitionId>,
     /// Whether a `PumpLane` message is already scheduled to ship the next lane's batch.
     is_turn_scheduled: bool,
     heartbeats: HeartbeatSender,
@@ -113,7 +128,7 @@ impl Shipper {
             pace,
             next_lane: 0,
             next_turn: 0,
-            last_bulk: PartitionId(0),
+            last_served: BTreeMap::new(),
             is_turn_scheduled: false,
             heartbeats: HeartbeatSender::default(),
             is_closed_timestamp_scheduled: false,
@@ -140,7 +155,7 @@ impl Shipper {
             }
             ShipperMessage::ShipNow => self.pump().await?,
             ShipperMessage::Expedite(partition) => {
-                self.outbox.expedite(partition);
+                self.outbox.expedite(partition, self.shared.clock.tick());
                 self.pump().await?;
             }
             ShipperMessage::SendClosedTimestamp => {
@@ -158,6 +173,7 @@ impl Shipper {
             ShipperMessage::PeerAdvanced(vectors) => self.handle_heartbeat(&vectors).await?,
             ShipperMessage::LeadersChanged => self.route().await?,
             ShipperMessage::Heartbeat => {
+                self.outbox.expire_precedence(self.shared.clock.tick());
                 self.heartbeat();
                 self.check_local_leadership().await?;
             }
@@ -316,7 +332,7 @@ impl Shipper {
         self.is_turn_scheduled = false;
         let shipped = self.ship_one().await?;
         match shipped {
-            Shipped::Batch | Shipped::BulkBatch | Shipped::Diverted => {
+            Shipped::Batch | Shipped::LargeBatch | Shipped::Diverted => {
                 self.finish_pump();
                 self.ship_when_due().await?;
             }
@@ -360,7 +376,7 @@ impl Shipper {
             match shipped {
                 Shipped::Batch | Shipped::Diverted => {}
                 // Heartbeats and small commits must not wait for several large batches.
-                Shipped::BulkBatch => break,
+                Shipped::LargeBatch => break,
                 Shipped::NothingDue => {
                     self.finish_pump();
                     return Ok(());
@@ -408,7 +424,7 @@ impl Shipper {
         let Some(session) = &self.session else {
             return Ok(Shipped::NothingDue);
         };
-        if !self.outbox.has_capacity() {
+        if !self.outbox.has_capacity(LaneKind::Regular) {
             return Ok(Shipped::NoCapacity);
         }
         let lanes = u16::try_from(session.lanes.len()).expect("the lane count fits in a u8");
@@ -418,7 +434,7 @@ impl Shipper {
             let lane = (first + offset) % lanes;
             let shipped = self.ship_lane(lane).await?;
             match shipped {
-                Shipped::Batch | Shipped::BulkBatch | Shipped::Diverted => {
+                Shipped::Batch | Shipped::LargeBatch | Shipped::Diverted => {
                     self.next_lane = (lane + 1) % lanes;
                     return Ok(shipped);
                 }
@@ -430,18 +446,21 @@ impl Shipper {
     }
 
     /// Returns the partitions that currently use `lane`, in the order in which they are read.
-    fn partitions_of(&self, lane: u16, bulk_lane: u16) -> Vec<PartitionId> {
+    fn partitions_of(&self, session: &Session, lane: u16) -> Vec<PartitionId> {
         let count = self.shared.identity.partitions;
-        let backlog = |partition: &PartitionId| self.outbox.backlog(*partition);
-        if lane != bulk_lane {
-            let assigned = batches::lane_partitions(lane, bulk_lane, count.get(), self.next_turn);
-            return assigned.filter(|id| backlog(id) == Backlog::None).collect();
+        let kind = session.kind_of(lane);
+        let uses_lane = |partition: &PartitionId| self.outbox.lane(*partition) == kind;
+        if kind == LaneKind::Regular {
+            let assigned =
+                batches::lane_partitions(lane, session.regular_lanes(), count.get(), self.next_turn);
+            return assigned.filter(uses_lane).collect();
         }
-        if !self.outbox.has_bulk_capacity() {
+        if !self.outbox.has_capacity(kind) {
             return Vec::new();
         }
-        let mut partitions: Vec<_> = count.ids().filter(|id| backlog(id) != Backlog::None).collect();
-        partitions.sort_by_key(|id| (backlog(id) != Backlog::Awaited, *id <= self.last_bulk));
+        let last = self.last_served.get(&kind).copied();
+        let mut partitions: Vec<_> = count.ids().filter(uses_lane).collect();
+        partitions.sort_by_key(|id| Some(*id) <= last);
         partitions
     }
 
@@ -455,8 +474,8 @@ impl Shipper {
         if sender.capacity() == 0 {
             return Ok(Shipped::NoCapacity);
         }
-        let bulk_lane = u16::try_from(session.lanes.len() - 1).expect("the lane count fits in a u8");
-        let partitions = self.partitions_of(lane, bulk_lane).into_iter();
+        let kind = session.kind_of(lane);
+        let partitions = self.partitions_of(session, lane).into_iter();
         let collecting = batches::collect(
             &self.shared,
             &mut self.outbox,
@@ -479,16 +498,19 @@ impl Shipper {
                 Shipped::NothingDue
             });
         };
+        let is_large = collected.bytes > limits::BULK_BYTES_MIN;
         self.send_batch(&sender, collected).await?;
-        if lane == bulk_lane {
-            if self.outbox.backlog(last) == Backlog::Bulk {
-                self.last_bulk = last;
-            }
-            return Ok(Shipped::BulkBatch);
+        if kind == LaneKind::Regular {
+            self.next_turn = (self.next_turn + 1) % self.shared.identity.partitions.get();
+            self.pace.record_shipped(now);
+        } else {
+            self.last_served.insert(kind, last);
         }
-        self.next_turn = (self.next_turn + 1) % self.shared.identity.partitions.get();
-        self.pace.record_shipped(now);
-        Ok(Shipped::Batch)
+        Ok(if is_large {
+            Shipped::LargeBatch
+        } else {
+            Shipped::Batch
+        })
     }
 
     /// Compresses and queues a batch. The caller must have checked the capacity of `sender`.
@@ -526,7 +548,7 @@ impl Shipper {
         for (partition, vector) in vectors.iter().filter(|(partition, _)| partition.0 < count) {
             self.outbox.acknowledge(*partition, vector);
             self.publish_watermark(*partition);
-            if self.outbox.backlog(*partition) == Backlog::None {
+            if self.outbox.lane(*partition) == LaneKind::Regular {
                 continue;
             }
             let pending = self.shared.partitions.read(*partition, |view| {
@@ -646,8 +668,8 @@ impl Shipper {
 
 enum Shipped {
     Batch,
-    BulkBatch,
-    /// Nothing was sent, but a partition has moved to the bulk lane.
+    LargeBatch,
+    /// Nothing was sent, but a partition has left its regular lane.
     Diverted,
     NothingDue,
     NoCapacity,

@@ -49,7 +49,7 @@ impl TestShipper {
         let (lane, far_lane) = mpsc::channel(64);
         let connected = Connected {
             control,
-            lanes: vec![lane.clone(), lane],
+            lanes: vec![lane; 3],
             vectors,
         };
         actor.send(ShipperMessage::Connected(connected));
@@ -191,6 +191,37 @@ async fn shipper_yields_between_backlog_batches() {
         "only the first of three batches should be sent"
     );
     assert_eq!(link.shipped().await, seqs_in_p(1..=300));
+}
+
+#[tokio::test(start_paused = true)]
+async fn awaited_backlog_bypasses_a_blocked_bulk_lane() {
+    let node = TestNode::start(1, &[("eu", 1)]).await;
+    let mut link = TestShipper::start(&node, "eu-1", Vec::new()).await;
+    let (control, _far_control) = mpsc::channel(64);
+    let (regular, mut far_regular) = mpsc::channel(64);
+    let (express, far_express) = mpsc::channel(64);
+    let (bulk, far_bulk) = mpsc::channel(1);
+    link.lane = far_express;
+    link.send(ShipperMessage::Connected(Connected {
+        control,
+        lanes: vec![regular, express, bulk],
+        vectors: Vec::new(),
+    }));
+    node.write_large(P, dot("us", 1));
+    assert_eq!((link.shipped().await, far_bulk.len()), (vec![], 1));
+
+    node.write_large(Q, dot("us", 1));
+    node.write(P, local_dots(2..=2));
+    link.send(ShipperMessage::Expedite(P));
+    assert_eq!(link.shipped().await, seqs_in_p(1..=2));
+
+    link.send(ShipperMessage::Acknowledged(vec![(P, vector(&[dot("us", 2)]))]));
+    run_all_tasks().await;
+    node.write(P, local_dots(3..=3));
+    assert_eq!(
+        batch_seqs(next(&mut far_regular).await.unwrap()),
+        seqs_in_p(3..=3)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -374,8 +405,9 @@ async fn restarted_shipper_resumes_on_the_next_connection() {
         far_control.sender.send(vectors).await.unwrap();
         let shipper = link.actor.clone();
         let session = tokio::spawn(async move {
+            let (express, _far_express) = memory_stream();
             let (bulk, _far_bulk) = memory_stream();
-            run_streams(&shipper, control, vec![lane, bulk]).await
+            run_streams(&shipper, control, vec![lane, express, bulk]).await
         });
         (session, far_control, far_lane)
     };

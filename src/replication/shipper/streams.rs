@@ -3,34 +3,62 @@
 
 use std::convert::Infallible;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::model::replication::vector_stream::VectorStream;
 use crate::peers::HANDSHAKE_TIMEOUT;
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::{next, open, unexpected};
-use crate::ports::link::{Connection, FrameReceiver, Priority, Stream};
+use crate::ports::link::{Connection, FrameReceiver, FrameSender, LinkError, Priority, Stream};
 use crate::replication::shipper::{Connected, ShipperHandle, ShipperMessage};
 use crate::wire::messages::Message;
 
 /// Maximum number of queued frames per stream. The outbox limits their total size.
 const FRAMES_MAX: usize = 64;
+/// The express lane shares the link with other bulk data for one second in each period of this length.
+const EXPRESS_PERIOD_SECONDS: u64 = 4;
 
-/// Opens `count` regular lanes and the bulk lane. Call this before sharing the connection, because
-/// requests could exhaust its stream limit.
+/// Sends ahead of bulk data, but regularly lowers its priority so that downloads cannot time out.
+struct ExpressSender {
+    inner: Box<dyn FrameSender>,
+    opened_at: Instant,
+}
+
+#[async_trait]
+impl FrameSender for ExpressSender {
+    async fn send(&mut self, frame: Bytes) -> Result<(), LinkError> {
+        let second = self.opened_at.elapsed().as_secs() % EXPRESS_PERIOD_SECONDS;
+        self.inner.set_priority(if second == 0 {
+            Priority::Foreground
+        } else {
+            Priority::Normal
+        });
+        self.inner.send(frame).await
+    }
+}
+
+/// Opens `count` regular lanes, the express lane and the bulk lane. Call this before sharing the
+/// connection, because requests could exhaust its stream limit.
 pub(in crate::replication) async fn open_lanes(
     connection: &dyn Connection,
     count: u8,
 ) -> Result<Vec<Stream>, ConnectionError> {
-    let mut lanes = Vec::with_capacity(usize::from(count) + 1);
+    let mut lanes = Vec::with_capacity(usize::from(count) + 2);
     for lane in 0..count {
         lanes.push(open(connection, &Message::OpenLane { lane }).await?);
     }
-    let mut bulk = open(connection, &Message::OpenLane { lane: count }).await?;
+    let Stream { sender, receiver } = open(connection, &Message::OpenLane { lane: count }).await?;
+    let sender = Box::new(ExpressSender {
+        inner: sender,
+        opened_at: Instant::now(),
+    });
+    lanes.push(Stream { sender, receiver });
+    let mut bulk = open(connection, &Message::OpenLane { lane: count + 1 }).await?;
     bulk.sender.set_priority(Priority::Foreground);
     lanes.push(bulk);
     Ok(lanes)

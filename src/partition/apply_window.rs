@@ -1,4 +1,4 @@
-//! Backpressure for large commits on a lane (decision 0110).
+//! Backpressure for large commits on a lane or in a fetch (decision 0110).
 //!
 //! A retransmitted packet releases a round trip's worth of data at once. That burst could overflow a
 //! partition's inbox, and the sender would then have to resend everything in flight.
@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use crate::model::change::EncodedCommit;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::vector::Dot;
 use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
 
-/// One region's share of an inbox in a five-region cluster.
-const UNAPPLIED_BYTES_MAX: usize = limits::HELD_BYTES_MAX / 4;
+/// Minimum divisor of an inbox's size. Unapplied commits beyond that share would only use memory.
+const INBOX_SHARES_MIN: usize = 4;
 /// Time after which a partition no longer delays the lane, which may carry its dependencies.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -26,23 +28,31 @@ struct Unapplied {
     is_stalled: bool,
 }
 
-/// The large offers of one lane that its partitions have not applied.
-#[derive(Default)]
-pub(super) struct ApplyWindow(BTreeMap<PartitionId, Unapplied>);
+/// The large offers of one stream that its partitions have not applied.
+pub(crate) struct ApplyWindow<'a> {
+    table: &'a PartitionTable,
+    peers: &'a PeerRegions,
+    unapplied: BTreeMap<PartitionId, Unapplied>,
+}
 
-impl ApplyWindow {
-    /// Waits until `partition` has room for `bytes` of commits that end with `last`, or has stalled.
-    pub(super) async fn reserve(
-        &mut self,
-        table: &PartitionTable,
-        partition: PartitionId,
-        last: Dot,
-        bytes: usize,
-    ) {
-        if bytes <= limits::BULK_BYTES_MIN {
-            return;
+impl<'a> ApplyWindow<'a> {
+    pub(crate) fn new(table: &'a PartitionTable, peers: &'a PeerRegions) -> Self {
+        Self {
+            table,
+            peers,
+            unapplied: BTreeMap::new(),
         }
-        let unapplied = self.0.entry(partition).or_default();
+    }
+
+    /// Waits until `partition` has room for `commits`. Returns `false` if it has stalled instead.
+    pub(crate) async fn reserve(&mut self, partition: PartitionId, commits: &[EncodedCommit]) -> bool {
+        let bytes: usize = commits.iter().map(|sent| sent.bytes.len()).sum();
+        let Some(newest) = commits.last().filter(|_| bytes > limits::BULK_BYTES_MIN) else {
+            return true;
+        };
+        let table = self.table;
+        let bytes_max = limits::HELD_BYTES_MAX / self.peers.len().max(INBOX_SHARES_MIN);
+        let unapplied = self.unapplied.entry(partition).or_default();
         while let Some((oldest, _)) = unapplied.offers.front().copied() {
             if !table.is_missing(partition, &oldest) {
                 unapplied.offers.pop_front();
@@ -50,16 +60,21 @@ impl ApplyWindow {
                 continue;
             }
             if unapplied.is_stalled {
-                return;
+                return false;
             }
             let offered: usize = unapplied.offers.iter().map(|(_, size)| *size).sum();
-            if offered + bytes <= UNAPPLIED_BYTES_MAX {
+            if offered + bytes <= bytes_max {
                 break;
             }
             let applied = table.wait_until(partition, |view| view.vector.covers(&oldest));
             unapplied.is_stalled = timeout(APPLY_TIMEOUT, applied).await.is_err();
         }
+        let last = Dot {
+            replica: newest.commit.origin,
+            seq: newest.commit.last_seq(),
+        };
         unapplied.offers.push_back((last, bytes));
+        true
     }
 }
 
@@ -68,12 +83,12 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::replication::kit_test::{P, TestNode, dot};
+    use crate::replication::kit_test::{P, TestNode, dot, large_commit};
 
     #[tokio::test(start_paused = true)]
     async fn full_partition_delays_the_lane_once_per_stall() {
         let node = TestNode::start(1, &[("eu", 1)]).await;
-        let mut window = ApplyWindow::default();
+        let mut window = ApplyWindow::new(&node.handles.partitions, &node.handles.peers);
         for (applied, offered, should_wait) in [
             (1, 2, false),
             (1, 3, true),
@@ -83,14 +98,8 @@ mod tests {
         ] {
             node.set_applied(P, &[dot("eu", applied)]);
             let started = Instant::now();
-            window
-                .reserve(
-                    &node.handles.partitions,
-                    P,
-                    dot("eu", offered),
-                    UNAPPLIED_BYTES_MAX,
-                )
-                .await;
+            let commits = vec![large_commit(dot("eu", offered)); 6];
+            window.reserve(P, &commits).await;
             assert_eq!(started.elapsed() >= APPLY_TIMEOUT, should_wait, "{offered}");
         }
     }

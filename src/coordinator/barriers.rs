@@ -1,6 +1,6 @@
 //! Makes conditional object writes release and acquire barriers over all partitions (decision 0102).
 //!
-//! A release carries the frontier of the client's region, and no region applies the release before
+//! A release carries the frontier of the client's region, and no region reveals the release before
 //! that frontier. An acquire therefore only has to wait for the partition of its key.
 
 use std::convert::Infallible;
@@ -19,10 +19,9 @@ use crate::coordinator::execution::{Execution, Subrequests, barrier};
 use crate::coordinator::executor::Executor;
 use crate::coordinator::frontiers::Frontiers;
 use crate::coordinator::global_quorum::query_region_vectors;
-use crate::coordinator::lookups::is_miss;
+use crate::coordinator::release_gate::ReleaseGate;
 use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
 use crate::coordinator::response::Response;
-use crate::model::access::Principal;
 use crate::model::errors::RegionError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::frontier::Frontier;
@@ -30,7 +29,7 @@ use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::RegionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
-use crate::model::request::{Action, Query, Request};
+use crate::model::request::{Action, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::{Consistency, SessionToken};
 use crate::topology::identity::NodeIdentity;
@@ -40,9 +39,6 @@ use crate::topology::peer_regions::PeerRegions;
 
 /// Maximum wait for a region's version vectors. Allows for retransmissions on a route through hubs.
 const VECTORS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum delay of listings and misses after a restart. Most restarts involve no restored disk, so
-/// a backlog or a full disk must not make these reads unavailable.
-const RESTART_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// State that the barriers of one node share.
 #[derive(Default)]
@@ -50,10 +46,8 @@ pub(crate) struct BarrierState {
     started_captures: AtomicU64,
     /// The number of the last successful capture, and its result. Locked during a capture.
     last_capture: Mutex<(u64, Arc<Frontier>)>,
-    /// Exceeds [`PartitionTable::resyncs`] once this node has caught up with the other regions.
-    recoveries: AtomicU64,
-    /// Whether a read has already waited for [`RESTART_DELAY_MAX`].
-    is_restart_delay_over: AtomicBool,
+    /// Whether this node has caught up with another region since it started.
+    has_recovered: AtomicBool,
 }
 
 /// Adds barriers to the requests of object clients.
@@ -64,6 +58,7 @@ pub(crate) struct Barriers {
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) frontiers: Arc<Frontiers>,
+    pub(crate) gate: Arc<ReleaseGate>,
     pub(crate) barrier_state: Arc<BarrierState>,
 }
 
@@ -80,7 +75,6 @@ impl Barriers {
         if is_conditional(request) && Box::pin(self.is_enabled(request.timeout)).await {
             return Box::pin(self.release(executor, request, admission, deadline)).await;
         }
-        let was_ordered = self.is_ordered();
         let response = executor.execute(request, admission).await;
         let Ok(output) = &response.result else {
             return Ok(response);
@@ -97,63 +91,11 @@ impl Barriers {
                 let timeout = deadline.saturating_duration_since(Instant::now());
                 Box::pin(self.acquire(subrequests, request, response.region, &output.session, timeout))
                     .await?;
+                Box::pin(self.gate.check_key(request, deadline)).await?;
             }
-            _ if response.level == Some(Consistency::Eventual) || (was_ordered && self.is_ordered()) => {}
-            result if response.region == self.identity.region && may_reveal_release(request, result) => {
-                if Box::pin(self.recover_for_unmarked_read(deadline)).await? {
-                    // A listing may have included a release without the writes that preceded it.
-                    return Ok(Box::pin(executor.execute(request, admission)).await);
-                }
-            }
-            result => self.check_read(result, deadline).await?,
+            _ => {}
         }
         Ok(response)
-    }
-
-    /// Returns `false` if a resync or a restored disk may have put a release ahead of its frontier.
-    fn is_ordered(&self) -> bool {
-        let resyncs = self.partitions.resyncs.load(Ordering::Acquire);
-        self.barrier_state.recoveries.load(Ordering::Acquire) > resyncs
-            || (resyncs == 0 && self.local_replica.continuity.is_new())
-    }
-
-    /// Delays a listing or a miss, and returns whether this node has caught up in the meantime.
-    async fn recover_for_unmarked_read(&self, deadline: Instant) -> Result<bool, RegionError> {
-        if self.peers.levels.active() < FeatureLevel::V3 {
-            return Ok(false);
-        }
-        let is_delay_over = &self.barrier_state.is_restart_delay_over;
-        if self.partitions.resyncs.load(Ordering::Acquire) > 0 {
-            self.recover_for_read(deadline).await?;
-        } else if !is_delay_over.load(Ordering::Relaxed) {
-            let limit = Instant::now() + RESTART_DELAY_MAX;
-            let recovered = self.recover_for_read(limit.min(deadline)).await;
-            is_delay_over.fetch_or(recovered.is_err() && limit <= deadline, Ordering::Relaxed);
-        }
-        Ok(self.is_ordered())
-    }
-
-    /// Delays the read of a release that may be ahead of its frontier.
-    pub(super) async fn check_read(
-        &self,
-        result: &QueryResult,
-        deadline: Instant,
-    ) -> Result<(), RegionError> {
-        let is_release = matches!(result, QueryResult::Object(Some(found)) if found.version.is_release());
-        if !is_release || self.is_ordered() {
-            return Ok(());
-        }
-        self.recover_for_read(deadline).await
-    }
-
-    async fn recover_for_read(&self, deadline: Instant) -> Result<(), RegionError> {
-        let recovered = Box::pin(timeout_at(deadline, self.recover())).await;
-        recovered.map_err(|_| {
-            RegionError::unavailable(
-                "this region is catching up after a restart or resync: try again, use another region, \
-                 or send Atoll-Consistency: eventual",
-            )
-        })
     }
 
     /// Returns whether the feature level supports barriers. Waits if a new node is about to activate
@@ -181,6 +123,9 @@ impl Barriers {
                  again, or use another region",
             ));
         }
+        if is_acquire {
+            self.gate.check_key(request, deadline).await?;
+        }
         let captured = timeout_at(deadline, self.capture()).await;
         let frontier = captured.map_err(|_| {
             RegionError::unavailable(
@@ -194,7 +139,7 @@ impl Barriers {
         request.timeout = deadline.saturating_duration_since(Instant::now());
         let response = Box::pin(executor.execute(request, admission)).await;
         // A resync may have delivered the outcome.
-        if is_acquire && response.result.is_ok() && timeout_at(deadline, self.recover()).await.is_err() {
+        if is_acquire && response.result.is_ok() && self.gate.check_key(request, deadline).await.is_err() {
             let reason = "this region is catching up after a resync: the write may have been applied; \
                           read the data to check";
             return Err(RegionError::Unavailable {
@@ -221,27 +166,23 @@ impl Barriers {
         Ok(Arc::clone(&last.1))
     }
 
-    /// Catches up with the reachable regions, once after startup and once after each resync.
-    ///
-    /// A resync merges rows regardless of frontiers. A restored disk can be missing changes that
-    /// frontiers omit, because this region had acknowledged them.
+    /// Catches up with the reachable regions once after startup. A restored or replaced disk can be
+    /// missing writes that this region has acknowledged, and a release must depend on those writes.
     async fn recover(&self) {
-        let recoveries = &self.barrier_state.recoveries;
-        let resyncs = self.partitions.resyncs.load(Ordering::Acquire);
-        if recoveries.load(Ordering::Acquire) > resyncs {
+        let has_recovered = &self.barrier_state.has_recovered;
+        if has_recovered.load(Ordering::Acquire) {
             return;
         }
         let holders: Vec<RegionId> = self.peers.shipping().map(|peer| peer.region()).collect();
         let mut waits = Vec::new();
         for holder in holders {
             waits.push(async move {
-                // The last heartbeat can be older than the rows that a resync has delivered.
-                let is_synced = !self.is_ordered() && self.sync_with(holder).await;
+                let is_synced = !self.local_replica.continuity.is_new() && self.sync_with(holder).await;
                 is_synced || self.catch_up_with(holder, PartitionScope::All).await
             });
         }
         if join_all(waits).await.contains(&true) {
-            recoveries.fetch_max(resyncs + 1, Ordering::AcqRel);
+            has_recovered.store(true, Ordering::Release);
         }
     }
 
@@ -370,15 +311,6 @@ pub(crate) fn inactive_condition(peers: &PeerRegions, namespaces: &NamespaceCata
                  region or in a `strong` bucket."
             .to_owned(),
     })
-}
-
-/// Returns whether a client's read is a listing or a miss. Both can show the effect of a release
-/// without returning a marked version.
-fn may_reveal_release(request: &Request, result: &QueryResult) -> bool {
-    let Action::Read(Query::Objects(query)) = &request.action else {
-        return false;
-    };
-    request.principal != Principal::Store && (query.key().is_none() || is_miss(request, result))
 }
 
 fn is_conditional(request: &Request) -> bool {

@@ -219,6 +219,7 @@ impl Executor {
 
     async fn run(&self, execution: &Execution<'_>) -> Result<Response, RegionError> {
         self.prepare(execution).await?;
+        let gate = &self.forwarder.barriers.gate;
         loop {
             let stored = self.namespaces.stored_name(&execution.request.namespace);
             let decision = self.guarantees.enter(execution).await;
@@ -253,7 +254,7 @@ impl Executor {
                             self.reader.get(execution.scope.single_partition(), id)
                         }
                         // Boxed to keep the future small for single-record requests.
-                        Action::Read(query) => Box::pin(self.reader.read(execution, query)).await,
+                        Action::Read(query) => Box::pin(gate.read(&self.reader, execution, query)).await,
                         Action::Configure(change, idempotency) => {
                             match Box::pin(self.settings.configure(execution, change, idempotency.clone()))
                                 .await

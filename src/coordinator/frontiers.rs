@@ -67,22 +67,46 @@ pub(crate) struct Frontiers {
 }
 
 impl Frontiers {
-    /// Returns the changes that this region acknowledged or returned to a reader before the call,
-    /// except for the changes that all regions have applied. The caller must apply a timeout.
+    /// Returns the changes that this region acknowledged or returned to a reader before the call.
+    /// The caller must apply a timeout.
     ///
     /// # Errors
     /// Fails if a partition has no reachable quorum.
     pub(super) async fn capture(&self) -> Result<Frontier, RegionError> {
-        let mut frontier = Frontier::default();
-        let mut pending: PartitionSet = self
+        let resynced: PartitionSet = self
             .partitions
             .ids()
             .filter(|id| self.groups.is_resynced(*id))
             .collect();
+        self.collect(resynced, BarrierRequest::Capture).await
+    }
+
+    /// Returns the changes in `frontier` that this region has not applied. Blocks and fails like
+    /// [`Self::capture`].
+    pub(super) async fn missing(&self, frontier: &Frontier) -> Result<Frontier, RegionError> {
+        let unapplied = self.partitions.unapplied(frontier);
+        let request = |led: PartitionSet| BarrierRequest::Missing(unapplied.filter(|id, _| led.contains(id)));
+        self.collect(unapplied.partitions(), request).await
+    }
+
+    /// Returns the frontiers of all releases in a partition. Blocks and fails like [`Self::capture`].
+    pub(super) async fn of_releases(&self, partition: PartitionId) -> Result<Frontier, RegionError> {
+        self.collect(PartitionSet::from_iter([partition]), BarrierRequest::Releases)
+            .await
+    }
+
+    /// Sends a request to the leaders of the `pending` partitions, and merges the responses.
+    async fn collect(
+        &self,
+        mut pending: PartitionSet,
+        request_for: impl Fn(PartitionSet) -> BarrierRequest + Send,
+    ) -> Result<Frontier, RegionError> {
+        let mut frontier = Frontier::default();
         loop {
             let mut calls = Vec::new();
             for (leader, led) in self.leaders(pending).await? {
-                calls.push(async move { (led, self.call(leader, BarrierRequest::Capture(led)).await) });
+                let request = request_for(led);
+                calls.push(async move { (led, self.call(leader, request).await) });
             }
             for (led, response) in join_all(calls).await {
                 let Ok(applied) = response else { continue };
@@ -149,27 +173,25 @@ impl Frontiers {
     }
 
     pub(super) async fn serve(&self, request: BarrierRequest) -> Result<Frontier, RegionError> {
-        match request {
-            BarrierRequest::Capture(partitions) => {
-                let capturing = self.capture_locally(PartitionScope::Subset(partitions));
-                let captured = timeout(CALL_TIMEOUT, capturing).await;
-                captured.map_err(|_| RegionError::NotLeader { leader: None })?
-            }
-            BarrierRequest::Wait(frontier, holder) => Ok(self.wait_locally(&frontier, holder).await),
-        }
-    }
-
-    async fn capture_locally(&self, scope: PartitionScope) -> Result<Frontier, RegionError> {
+        let partitions = match &request {
+            BarrierRequest::Wait(frontier, holder) => return Ok(self.wait_locally(frontier, *holder).await),
+            BarrierRequest::Capture(partitions) | BarrierRequest::Releases(partitions) => *partitions,
+            BarrierRequest::Missing(frontier) => self.partitions.unapplied(frontier).partitions(),
+        };
+        let scope = PartitionScope::Subset(partitions);
         let generation = self.replicas.replica_generation(scope);
-        self.replicas.catch_up_with_region(scope).await?;
+        let caught_up = timeout(CALL_TIMEOUT, self.replicas.catch_up_with_region(scope)).await;
+        caught_up.map_err(|_| RegionError::NotLeader { leader: None })??;
+        if let BarrierRequest::Missing(frontier) = &request {
+            return Ok(self.partitions.unapplied(frontier));
+        }
         let mut frontier = Frontier::default();
         for partition in scope.partitions(self.identity.partitions) {
-            let watermarks: Vec<VersionVector> =
-                self.peers.iter().map(|peer| peer.watermark(partition)).collect();
-            for change in self.readable_changes(partition)?.iter() {
-                if !watermarks.iter().all(|watermark| watermark.covers(&change)) {
-                    frontier.insert(partition, change);
-                }
+            if matches!(request, BarrierRequest::Capture(_)) {
+                frontier.insert_vector(partition, &self.readable_changes(partition)?);
+            } else {
+                let releases = self.partitions.read(partition, |view| Arc::clone(&view.releases));
+                frontier.merge(&releases.frontier);
             }
         }
         if generation.is_none() || generation != self.replicas.replica_generation(scope) {

@@ -189,7 +189,6 @@ impl RemoteLookups {
         let acquired = Box::pin(barriers.acquire(subrequests, &target, holder, session, remaining)).await;
         let output = Box::pin(self.executor.execute(read, admission)).await.result?;
         if !is_miss(read, &output.value) {
-            barriers.check_read(&output.value, deadline).await?;
             return Ok(Some(output.value));
         }
         acquired.map(|()| None).map_err(|_| {

@@ -70,6 +70,7 @@ pub(crate) mod region_admin;
 pub(crate) mod region_log;
 pub(crate) mod regions;
 pub(crate) mod relay;
+pub(crate) mod release_gate;
 pub(crate) mod replicas;
 pub(crate) mod replication_admin;
 pub(crate) mod response;

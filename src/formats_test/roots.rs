@@ -83,6 +83,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<model::quarantine::Release>();
     sampler.add::<model::quarantine::UnknownKind>();
     sampler.add::<model::region_list::RegionList>();
+    sampler.add::<model::frontier::Frontier>();
+    sampler.add::<model::releases::Releases>();
     sampler.add::<model::request::Applied>();
     sampler.add::<model::request::BatchRejection>();
     sampler.add::<model::results::DigestView>();

@@ -4,6 +4,8 @@
 //! identically. It carries the policy that was in effect when it was created (design rule 8).
 //! Variant order is persisted, so only append new variants.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -13,6 +15,7 @@ use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{ReplicaId, Seq};
 use crate::model::notification::Notification;
 use crate::model::record::{RecordId, Version};
+use crate::model::releases::BucketHash;
 use crate::model::rows::Collection;
 use crate::model::vector::{Dot, VersionVector};
 
@@ -201,6 +204,8 @@ impl Commit {
 pub struct CommitTrailer {
     /// The changes in other partitions that a region must apply before the commit.
     pub frontier: Frontier,
+    /// The buckets of the commit's releases. Empty if all have earlier releases in the partition.
+    pub buckets: BTreeSet<BucketHash>,
     /// The outcomes of the commit's writes that have idempotency keys.
     pub outcomes: Vec<DecidedOutcome>,
 }
@@ -208,7 +213,7 @@ pub struct CommitTrailer {
 impl CommitTrailer {
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.frontier.is_empty() && self.outcomes.is_empty()
+        self.frontier.is_empty() && self.buckets.is_empty() && self.outcomes.is_empty()
     }
 }
 

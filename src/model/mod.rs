@@ -54,6 +54,7 @@ pub mod rate_limit;
 pub mod reconciliation;
 pub mod record;
 pub mod region_list;
+pub mod releases;
 pub mod repair;
 pub mod replication;
 pub mod request;

@@ -8,16 +8,18 @@
 //! 4. Timestamps of local commits increase.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::change::{Change, Commit};
+use crate::model::change::{Change, Commit, CommitTrailer};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, RegionId, ReplicaId, Seq};
 use crate::model::lineage::Lineage;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partitioning::partition_of;
 use crate::model::record::RecordId;
+use crate::model::releases::Releases;
 use crate::model::rows::TombstoneTally;
 use crate::model::search::SearchIndexes;
 use crate::model::vector::{Dot, VersionVector};
@@ -36,6 +38,9 @@ pub struct PartitionState {
     /// lineage rarely changes.
     #[serde(skip)]
     pub lineage: Lineage,
+    /// Stored under a separate key, because only releases change the summary.
+    #[serde(skip)]
+    pub releases: Arc<Releases>,
     /// The highest timestamp of any applied commit.
     pub last_hlc: Hlc,
     /// The highest applied timestamp from each region. Session tokens are checked against these.
@@ -130,6 +135,7 @@ impl PartitionState {
             first_index: LogIndex(1),
             vector: VersionVector::new(),
             lineage: Lineage::default(),
+            releases: Arc::default(),
             last_hlc: Hlc::ZERO,
             timestamps: BTreeMap::new(),
             log_bytes: 0,
@@ -203,6 +209,13 @@ impl PartitionState {
         Ok(self.applied_index)
     }
 
+    /// Adds the releases of an applied commit to [`Self::releases`].
+    pub fn record_releases(&mut self, trailer: &CommitTrailer) {
+        if !trailer.frontier.is_empty() {
+            Arc::make_mut(&mut self.releases).add(&trailer.frontier, &trailer.buckets);
+        }
+    }
+
     /// Merges the source region's version vector and timestamps at the end of a resync, once all
     /// its rows have been merged. Changes obtained through a resync are not in the local log.
     pub fn join(&mut self, source: &Self) {
@@ -210,6 +223,7 @@ impl PartitionState {
         self.unlogged.resynced_after = self.applied_index;
         self.vector.merge(&source.vector);
         self.lineage.merge(&source.lineage);
+        Arc::make_mut(&mut self.releases).add(&source.releases.frontier, &source.releases.buckets);
         self.last_hlc = self.last_hlc.max(source.last_hlc);
         for (region, remote) in &source.timestamps {
             let timestamp = self.timestamps.entry(*region).or_default();

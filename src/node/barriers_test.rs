@@ -1,16 +1,25 @@
-//! Tests that conditional S3 writes order the writes of all partitions (decision 0102). The link
-//! between `eu` and `ap` is paused, so their changes are relayed only if a barrier depends on them.
+//! Tests that conditional S3 writes order the writes of all partitions (decision 0102).
 
-use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use tokio::sync::oneshot;
+
+use crate::api::s3::client_test;
+use crate::model::entry::ResyncStep;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::frontier::Frontier;
 use crate::model::ids::PartitionId;
+use crate::model::repair::RowSelection;
 use crate::model::replication::inbox::Blocked;
 use crate::model::vector::Dot;
 use crate::node::NodePorts;
-use crate::node::test_cluster::{ClusterNode, TestCluster, until};
+use crate::node::test_cluster::{Access, ClusterNode, TestCluster, until};
+use crate::partition::{Maintenance, PartitionMessage};
+use crate::ports::clock::Clock as _;
+use crate::ports::store::Family;
+use crate::storage::partition::SnapshotSource;
 use crate::topology::frontier_waiter::{FrontierStatus, FrontierWaiter as _};
+use crate::wire::snapshot::SnapshotId;
 
 const CREATE: &[(&str, &str)] = &[("if-none-match", "*")];
 /// Enough objects to span several partitions.
@@ -34,6 +43,7 @@ async fn assert_states(node: &ClusterNode, value: &str) {
     }
 }
 
+/// Starts three regions, and pauses the link between `eu` and `ap`.
 async fn start(nodes: usize) -> TestCluster {
     let builder = TestCluster::builder()
         .region("us", 1)
@@ -53,15 +63,19 @@ async fn start(nodes: usize) -> TestCluster {
     cluster
 }
 
-/// Waits until `us` has applied the writes of `eu`.
-async fn wait_for_home(cluster: &TestCluster) {
-    let home = cluster.node("us-1");
-    for (partition, vector) in cluster.node("eu-1").handles().partitions.vectors() {
-        until(async || home.partition_view(partition).vector.covers_all(&vector)).await;
+/// Quarantines the paused link, so that changes take a detour only if a barrier fetches them.
+fn disable_detours(cluster: &TestCluster) {
+    for node in cluster.nodes_of("ap") {
+        let handles = node.handles();
+        let ends_at = handles.clock.tick().plus(Duration::from_secs(3600));
+        for link in handles.peers.region(&"eu".parse().unwrap()).unwrap().links() {
+            link.quarantine(ends_at, String::new());
+        }
     }
 }
 
 async fn check_barriers(cluster: &TestCluster) {
+    disable_detours(cluster);
     let eu = cluster.node("eu-1");
     let ap = cluster.node("ap-1");
     let writer = cluster.nodes_of("eu").last().unwrap();
@@ -94,20 +108,6 @@ async fn check_barriers(cluster: &TestCluster) {
 async fn lock_guards_objects_in_other_partitions() {
     let cluster = Box::pin(start(1)).await;
     Box::pin(check_barriers(&cluster)).await;
-
-    // After a resync, any write that the home has applied could be a dependency of a release.
-    let ap = cluster.node("ap-1");
-    for (read, status) in [
-        ("GET /photos/ap-1", 200),
-        ("GET /photos?list-type=2", 200),
-        ("GET /photos/lock", 404),
-    ] {
-        write_states(cluster.node("eu-1"), read).await;
-        wait_for_home(&cluster).await;
-        ap.handles().partitions.resyncs.fetch_add(1, Ordering::AcqRel);
-        ap.s3(read, &[], "").await.expect(status);
-        assert_states(ap, read).await;
-    }
     cluster.stop().await;
 }
 
@@ -184,5 +184,177 @@ async fn restored_region_recovers_acknowledged_writes_before_returning_a_release
     let ap = cluster.node("ap-1");
     until(async || ap.s3("GET /photos/commit", &[], "").await.status == 200).await;
     assert_states(ap, "acknowledged").await;
+    cluster.stop().await;
+}
+
+/// Returns a guarded object's partition that differs from the partition of the lock.
+fn guarded_partition(node: &ClusterNode) -> PartitionId {
+    let lock = node.partition_of("photos", "lock");
+    let mut partitions = (0..STATES).map(|number| node.partition_of("photos", &number.to_string()));
+    partitions
+        .find(|id| ![PartitionId(0), lock].contains(id))
+        .unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "waits for the detour to start"]
+async fn release_on_a_detour_waits_for_earlier_writes() {
+    let cluster = Box::pin(start(1)).await;
+    let eu = cluster.node("eu-1");
+    let ap = cluster.node("ap-1");
+    send(eu, "PUT /photos/lock", CREATE, "held").await;
+    cluster.converge().await;
+    let prefix = guarded_partition(ap).0.to_be_bytes();
+    let stall = ap.disk.stall.block(Access::Get, Family::Rows, &prefix);
+    write_states(eu, "new").await;
+    send(eu, "PUT /photos/lock", &[], "released").await;
+    stall.wait_until_blocked().await;
+    let lock = ap.partition_of("photos", "lock");
+    until(async || ap.partition_view(lock).held_commits > 0).await;
+    assert_eq!(ap.s3("GET /photos/lock", &[], "").await.body, "held");
+    drop(stall);
+    until(async || ap.s3("GET /photos/lock", &[], "").await.body == "released").await;
+    assert_states(ap, "new").await;
+    cluster.stop().await;
+}
+
+/// Resyncs only the lock's partition from `us` to `eu`, as if the link had failed afterward.
+async fn resync_lock(cluster: &TestCluster) {
+    let us = cluster.node("us-1");
+    let partition = us.partition_of("photos", "lock");
+    let source = SnapshotSource::open(&*us.disk.store, partition, SnapshotId(1)).unwrap();
+    let mut source = source.for_resync(RowSelection::default(), FeatureLevel::V3);
+    let mut steps = Vec::new();
+    for number in 0.. {
+        let sent = source.chunk(number).unwrap();
+        steps.push(ResyncStep::Stage {
+            number,
+            chunk: sent.bytes,
+        });
+        if sent.is_last {
+            break;
+        }
+    }
+    steps.push(ResyncStep::Join);
+    let leader = || cluster.nodes_of("eu").iter().find(|node| node.leads(partition));
+    until(async || leader().is_some()).await;
+    let handle = &leader().unwrap().partitions()[usize::from(partition.0)];
+    for step in steps {
+        let (done, result) = oneshot::channel();
+        handle.send(PartitionMessage::Maintain(Maintenance::Resync(step), Some(done)));
+        result.await.unwrap().unwrap();
+    }
+}
+
+/// Starts two regions with the guarded objects and a second bucket, and isolates `eu`.
+async fn start_isolated(nodes: usize) -> TestCluster {
+    let builder = TestCluster::builder().region("us", 1).region("eu", nodes);
+    let cluster = builder.partitions(8).start_with_bucket().await;
+    for node in cluster.nodes() {
+        until(async || node.handles().peers.levels.active() >= FeatureLevel::V3).await;
+    }
+    send(cluster.node("us-1"), "PUT /plain", &[], "").await;
+    write_states(cluster.node("us-1"), "old").await;
+    cluster.converge().await;
+    cluster.node("us-1").set_partitioned("eu", true).await;
+    cluster
+}
+
+/// Checks the first response to reads that can reveal the lock, and to reads that cannot.
+async fn assert_lock_visible(node: &ClusterNode, is_visible: bool) {
+    let gated = |status: u16| if is_visible { status } else { 503 };
+    for (target, level, status) in [
+        ("GET /photos/lock", "local_quorum", gated(200)),
+        ("GET /photos?list-type=2", "local_quorum", gated(200)),
+        // The hash tag selects the partition of the lock.
+        ("GET /photos/%7Block%7D", "local_quorum", gated(404)),
+        ("GET /photos/lock", "eventual", 200),
+        ("GET /photos/0", "local_quorum", 200),
+        ("GET /plain?list-type=2", "local_quorum", 200),
+    ] {
+        let headers = [("atoll-consistency", level)];
+        let response = Box::pin(client_test::send(node, target, &headers, "")).await;
+        assert_eq!(response.status, status, "{} {target}: {response:?}", node.id);
+    }
+}
+
+async fn restart(cluster: &mut TestCluster, name: &str) {
+    cluster.stop_node(name).await;
+    cluster.start_nodes(&[name]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn isolated_region_hides_a_release_only_while_earlier_writes_are_missing() {
+    let mut cluster = Box::pin(start_isolated(1)).await;
+    write_states(cluster.node("us-1"), "new").await;
+    send(cluster.node("us-1"), "PUT /photos/lock", CREATE, "").await;
+    resync_lock(&cluster).await;
+    assert_lock_visible(cluster.node("eu-1"), false).await;
+    Box::pin(restart(&mut cluster, "eu-1")).await;
+    assert_lock_visible(cluster.node("eu-1"), false).await;
+
+    cluster.node("us-1").set_partitioned("eu", false).await;
+    send(cluster.node("eu-1"), "GET /photos/lock", &[], "").await;
+    assert_states(cluster.node("eu-1"), "new").await;
+    cluster.node("eu-1").set_partitioned("us", true).await;
+    Box::pin(restart(&mut cluster, "eu-1")).await;
+    assert_lock_visible(cluster.node("eu-1"), true).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts six nodes"]
+async fn node_without_the_resynced_partition_hides_a_release() {
+    let cluster = Box::pin(start_isolated(5)).await;
+    let us = cluster.node("us-1");
+    let lock = us.partition_of("photos", "lock");
+    until(async || cluster.nodes_of("eu").iter().any(|node| !node.holds(lock))).await;
+    write_states(us, "new").await;
+    send(us, "PUT /photos/lock", CREATE, "").await;
+    resync_lock(&cluster).await;
+    for node in cluster.nodes_of("eu") {
+        assert_lock_visible(node, false).await;
+    }
+    us.set_partitioned("eu", false).await;
+    cluster.converge().await;
+    for node in cluster.nodes_of("eu") {
+        assert_lock_visible(node, true).await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "restores two regions"]
+async fn restored_region_hides_a_release_until_all_regions_have_lost_the_earlier_writes() {
+    let mut cluster = Box::pin(start_isolated(1)).await;
+    let [us_disk, eu_disk] = ["us-1", "eu-1"].map(|name| cluster.disk(name).snapshot());
+    let us = cluster.node("us-1");
+    us.set_partitioned("eu", false).await;
+    write_states(us, "acknowledged").await;
+    for (partition, vector) in us.handles().partitions.vectors() {
+        until(async || {
+            us.handles()
+                .peers
+                .reachable_changes(partition)
+                .covers_all(&vector)
+        })
+        .await;
+    }
+    send(us, "PUT /photos/lock", CREATE, "").await;
+    us.set_partitioned("eu", true).await;
+    cluster.stop_node("eu-1").await;
+    cluster.replace_disk("eu-1", eu_disk);
+    cluster.start_nodes(&["eu-1"]).await;
+    resync_lock(&cluster).await;
+    assert_lock_visible(cluster.node("eu-1"), false).await;
+
+    cluster.stop_node("us-1").await;
+    cluster.replace_disk("us-1", us_disk);
+    cluster.start_nodes(&["us-1"]).await;
+    cluster.node("us-1").set_partitioned("eu", false).await;
+    send(cluster.node("eu-1"), "GET /photos/lock", &[], "").await;
+    cluster.node("eu-1").set_partitioned("us", true).await;
+    Box::pin(restart(&mut cluster, "eu-1")).await;
+    assert_lock_visible(cluster.node("eu-1"), true).await;
     cluster.stop().await;
 }

@@ -2,7 +2,6 @@
 //! blocks all other work of the partition.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use crate::model::entry::ResyncStep;
 use crate::partition::engine::{BlockReason, PartitionEngine};
@@ -39,7 +38,6 @@ impl PartitionEngine {
             .pop()
             .map(|committed| committed.applied.bytes.clone());
         self.joining = Some(entry.waiters);
-        self.services.partitions.resyncs.fetch_add(1, Ordering::AcqRel);
         self.begin_install();
         let at = entry.built.entry.at;
         let (store, partition) = (Arc::clone(&self.services.database.store), self.partition);

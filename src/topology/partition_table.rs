@@ -19,6 +19,7 @@ use crate::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, Regi
 use crate::model::lineage::Lineage;
 use crate::model::partition::PartitionState;
 use crate::model::raft::RaftIndex;
+use crate::model::releases::Releases;
 use crate::model::replication::inbox::MissingRange;
 use crate::model::rows::TombstoneTally;
 use crate::model::search::SearchIndexes;
@@ -34,6 +35,7 @@ use crate::topology::partition_queue::PartitionQueue;
 pub struct PartitionView {
     pub vector: VersionVector,
     pub lineage: Lineage,
+    pub releases: Arc<Releases>,
     /// The highest applied timestamp from each region.
     pub timestamps: BTreeMap<RegionId, Hlc>,
     /// Freshness of this replica, derived from the reports of other regions.
@@ -93,6 +95,7 @@ impl PartitionView {
         }
         self.vector.clone_from(&state.vector);
         self.lineage.clone_from(&state.lineage);
+        self.releases = Arc::clone(&state.releases);
         self.timestamps.clone_from(&state.timestamps);
         self.coverage.advance(&self.vector);
         self.has_pending_timestamps = false;
@@ -148,8 +151,6 @@ pub struct PartitionTable {
     pub watchers: Arc<LogWatchers>,
     /// `None` until the coordinator has started.
     pub frontier_waiter: RwLock<Option<Weak<dyn FrontierWaiter>>>,
-    /// Number of times that a local replica has started to merge another region's rows.
-    pub resyncs: AtomicU64,
 }
 
 impl PartitionTable {
@@ -163,7 +164,6 @@ impl PartitionTable {
             subscribers: RwLock::new(Vec::new()),
             watchers: Arc::default(),
             frontier_waiter: RwLock::new(None),
-            resyncs: AtomicU64::new(0),
         }
     }
 

@@ -102,6 +102,10 @@ pub enum BarrierRequest {
     Capture(PartitionSet),
     /// Waits briefly for changes that the given region has, and returns those that are still missing.
     Wait(Frontier, RegionId),
+    /// Returns the changes that the region has not applied, without waiting for other regions.
+    Missing(Frontier),
+    /// Returns the frontiers of all releases that the region has applied in the partitions.
+    Releases(PartitionSet),
 }
 
 /// A query that supports a decommission, an eviction or a readmission.

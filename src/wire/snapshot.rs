@@ -55,13 +55,16 @@ pub enum Section {
     Lineage = 13,
     /// An entry of the pack catalog. Only the system partition has any.
     Packs = 14,
+    /// The summary of the partition's releases, which exists only from feature level 3.
+    Releases = 15,
 }
 
 impl Section {
     /// All sections, in stream order.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::State,
         Self::Lineage,
+        Self::Releases,
         Self::Digest,
         Self::Applied,
         Self::Outcome,

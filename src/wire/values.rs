@@ -1,12 +1,15 @@
 //! Encodings of stored values: rows, summaries, usage, log entries, partition states and conflict
 //! log entries. Each has its own format number.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use crc_fast::CrcAlgorithm;
 use serde::{Deserialize, Serialize};
 
 use crate::model::change::{Change, Commit, CommitTrailer, EncodedCommit};
 use crate::model::feature_level::FeatureLevel;
+use crate::model::frontier::Frontier;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{ReplicaId, Seq};
 use crate::model::lineage::Lineage;
@@ -14,6 +17,7 @@ use crate::model::object::ObjectValue;
 use crate::model::partition::PartitionState;
 use crate::model::quarantine::HeldChunk;
 use crate::model::record::{RecordType, RowId, Version};
+use crate::model::releases::Releases;
 use crate::model::rows::{LossReason, LostValue, Row, Summary};
 use crate::model::usage::Usage;
 use crate::model::vector::{Dot, VersionVector};
@@ -30,6 +34,8 @@ const CHECKED_COMMIT_FORMAT: u8 = 2;
 const EXTENDED_COMMIT_FORMAT: u8 = 3;
 const PARTITION_STATE_FORMAT: u8 = 3;
 const LINEAGE_FORMAT: u8 = 1;
+const RELEASES_FORMAT: u8 = 1;
+const FRONTIER_FORMAT: u8 = 1;
 const CONFLICT_LOG_FORMAT: u8 = 1;
 /// A conflict log entry followed by its content type.
 const TYPED_CONFLICT_LOG_FORMAT: u8 = 2;
@@ -294,6 +300,7 @@ pub fn encode_partition_state(state: &PartitionState) -> Vec<u8> {
     let pruned = PartitionState {
         vector: state.lineage.prune(&state.vector),
         lineage: Lineage::default(),
+        releases: Arc::clone(&state.releases),
         timestamps: state.timestamps.clone(),
         search_indexes: state.search_indexes.clone(),
         ..*state
@@ -338,6 +345,32 @@ pub fn decode_lineage(bytes: &[u8]) -> Result<Lineage, DecodeError> {
         return Err(DecodeError::new(SUBJECT, "its sequence numbers are out of range"));
     }
     Ok(lineage)
+}
+
+#[must_use]
+pub fn encode_releases(releases: &Releases) -> Vec<u8> {
+    codec::encode_versioned(RELEASES_FORMAT, releases)
+}
+
+/// Decodes the output of [`encode_releases`].
+///
+/// # Errors
+/// [`DecodeError`] if the input is malformed.
+pub fn decode_releases(bytes: &[u8]) -> Result<Releases, DecodeError> {
+    codec::decode_versioned("a partition's releases", RELEASES_FORMAT, bytes)
+}
+
+#[must_use]
+pub fn encode_frontier(frontier: &Frontier) -> Vec<u8> {
+    codec::encode_versioned(FRONTIER_FORMAT, frontier)
+}
+
+/// Decodes the output of [`encode_frontier`].
+///
+/// # Errors
+/// [`DecodeError`] if the input is malformed.
+pub fn decode_frontier(bytes: &[u8]) -> Result<Frontier, DecodeError> {
+    codec::decode_versioned("a frontier", FRONTIER_FORMAT, bytes)
 }
 
 /// A conflict log entry.

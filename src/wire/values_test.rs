@@ -11,6 +11,7 @@ use crate::wire::samples_test::commit;
 fn partition_state() -> PartitionState {
     PartitionState {
         lineage: Lineage::default(),
+        releases: std::sync::Arc::default(),
         partition: PartitionId(300),
         applied_index: LogIndex(9),
         first_index: LogIndex(3),

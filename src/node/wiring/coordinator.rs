@@ -47,6 +47,7 @@ use crate::coordinator::region_admin::RegionAdmin;
 use crate::coordinator::region_log::RegionLog;
 use crate::coordinator::regions::Regions;
 use crate::coordinator::relay::RelayRouter;
+use crate::coordinator::release_gate::ReleaseGate;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::replication_admin::ReplicationAdmin;
 use crate::coordinator::rollback_check::RollbackCheck;
@@ -184,9 +185,13 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let frontiers = component!(Frontiers:
         node.{identity, database, peers, groups, partitions}, handles, router, replicas, recent_fetches);
     *node.partitions.frontier_waiter.write() = Some(Arc::<Frontiers>::downgrade(&frontiers));
+    let verified_releases = Arc::default();
+    let gate = component!(ReleaseGate:
+        node.{identity, database, local_replica, peers, partitions, namespaces},
+        replicas, frontiers, verified_releases);
     let barrier_state = Arc::default();
     let barriers = component!(Barriers:
-        node.{identity, local_replica, peers, partitions}, replicas, frontiers, barrier_state);
+        node.{identity, local_replica, peers, partitions}, replicas, frontiers, gate, barrier_state);
     let forwarder = component!(Forwarder:
         node.{identity, counters}, regions, replicas, sessions, node_forwarder, gatherer, barriers);
     let failover = component!(Failover:

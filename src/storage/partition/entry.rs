@@ -5,6 +5,7 @@
 //! which every other node in the region derives the same result (invariant 18).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -22,6 +23,7 @@ use crate::model::object::ChunkId;
 use crate::model::pack::PackChange;
 use crate::model::partition::{CommitRejection, PartitionState};
 use crate::model::record::{RecordId, RowId};
+use crate::model::releases::{BucketHash, Releases};
 use crate::model::repair::{Repair, RowRepair};
 use crate::model::replication::retention::LogTruncation;
 use crate::model::request::{BatchRejection, Transaction, WriteRejection};
@@ -30,7 +32,7 @@ use crate::model::usage::{NamespaceUsage, Quota, QuotaExceeded, Usage};
 use crate::model::workspace::{ApplyError, Preparation, Workspace};
 use crate::ports::store::{Family, WriteSet};
 use crate::storage::pack_catalog::PackCatalog;
-use crate::storage::partition::metadata::put_state;
+use crate::storage::partition::metadata::{put_releases, put_state};
 use crate::storage::partition::outcomes::Outcomes;
 use crate::storage::partition::purge_index::PurgeBatch;
 use crate::storage::partition::references::{chunks_with_changed_class, record_releases};
@@ -88,6 +90,8 @@ pub struct EntryBuilder<'a> {
     state: PartitionState,
     /// The partition's lineage before this entry.
     stored_lineage: Lineage,
+    /// The partition's releases before this entry.
+    stored_releases: Arc<Releases>,
     workspace: Workspace<'a, StoredRows<'a>>,
     outcomes: Outcomes<'a>,
     /// The exhausted quotas of each namespace. Writes that would exceed them further are rejected.
@@ -126,6 +130,7 @@ impl<'a> EntryBuilder<'a> {
         Self {
             rows,
             stored_lineage: state.lineage.clone(),
+            stored_releases: Arc::clone(&state.releases),
             state,
             workspace: Workspace::new(rows),
             outcomes: Outcomes::new(rows),
@@ -189,6 +194,7 @@ impl<'a> EntryBuilder<'a> {
     /// Applies a commit that is already in the log.
     pub(super) fn replay(&mut self, commit: &EncodedCommit) -> Result<(), EntryError> {
         self.state.advance(&commit.commit, commit.bytes.len() as u64)?;
+        self.state.record_releases(&commit.trailer);
         self.has_replayed = true;
         self.outcomes.merge(&commit.trailer.outcomes)?;
         Ok(self.workspace.apply(&commit.commit, &self.state.lineage)?)
@@ -196,7 +202,8 @@ impl<'a> EntryBuilder<'a> {
 
     /// Appends a local commit to the log, unless the commit is empty.
     fn log_prepared(&mut self, preparation: Preparation) -> Result<(), EntryError> {
-        let trailer = std::mem::take(&mut self.trailer);
+        let mut trailer = std::mem::take(&mut self.trailer);
+        self.state.releases.omit_inherited(&mut trailer);
         let Some(mut commit) = preparation.finish() else {
             return Ok(());
         };
@@ -209,6 +216,7 @@ impl<'a> EntryBuilder<'a> {
     fn log(&mut self, encoded: EncodedCommit) -> Result<(), CommitRejection> {
         let EncodedCommit { commit, bytes, .. } = &encoded;
         let index = self.state.advance(commit, bytes.len() as u64)?;
+        self.state.record_releases(&encoded.trailer);
         let partition = self.state.partition;
         let key = LogKey { partition, index }.encode();
         self.writes.put(Family::Log, &key, bytes);
@@ -437,8 +445,11 @@ impl<'a> EntryBuilder<'a> {
             }
         }
         let outcome = preparation.execute_all(&mut self.workspace, writes, &exhausted_quotas)?;
-        if let (Ok(Ok(_)), Some(frontier)) = (&outcome, transaction.frontier()) {
+        if let (Ok(Ok(_)), Some(frontier)) = (&outcome, transaction.frontier())
+            && !frontier.is_empty()
+        {
             self.trailer.frontier.merge(frontier);
+            self.trailer.buckets.extend(namespace.map(BucketHash::of));
         }
         let growth = preparation.take_growth();
         for usage in usages {
@@ -676,6 +687,7 @@ impl<'a> EntryBuilder<'a> {
             !self.writes.is_empty() || self.has_replayed || self.entry.lost_incarnation.is_some();
         if has_changed && !mutation::is_on(Mutation::ForgetVector) {
             put_state(&mut self.writes, &self.state, &self.stored_lineage);
+            put_releases(&mut self.writes, &self.state, &self.stored_releases);
         }
         self.writes.append(self.index_writes);
         if let Some(step) = &self.entry.resync_step {

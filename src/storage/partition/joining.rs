@@ -10,6 +10,7 @@
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -26,7 +27,9 @@ use crate::model::vector::VersionVector;
 use crate::model::workspace::ApplyError;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::entry::{EntryBuilder, EntryError};
-use crate::storage::partition::metadata::{put_state, read_digest, read_state, read_usage, set_synced};
+use crate::storage::partition::metadata::{
+    put_releases, put_state, read_digest, read_releases, read_state, read_usage, set_synced,
+};
 use crate::storage::partition::outcomes::Outcomes;
 use crate::storage::partition::rows::{Pages, ReadError, StoredRows, read_value};
 use crate::storage::partition::search_index::SearchIndex;
@@ -211,6 +214,7 @@ pub(super) fn finish_join(store: &dyn Store, partition: PartitionId) -> Result<(
 fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> Result<(), SnapshotError> {
     let (hasher, rows) = (RowHasher::default(), StoredRows { store, partition });
     let mut state = read_state(store, partition)?;
+    state.releases = read_releases(store, partition)?;
     state.search_indexes = SearchIndex(&rows).read_states()?;
     let mut digest = read_digest(store, partition)?;
     let mut usage = read_usage(store, partition)?;
@@ -302,6 +306,7 @@ fn join_outcomes(rows: &StoredRows<'_>) -> Result<(), SnapshotError> {
 fn finish(set: &mut WriteSet, state: &PartitionState, join: &StoredJoin) {
     let partition = state.partition;
     put_state(set, state, &Lineage::default());
+    put_releases(set, state, &Arc::default());
     set_synced(set, partition, true);
     remove_staged(set, partition, Staged::Rows);
     if let Some(applied) = &join.applied {
@@ -344,6 +349,7 @@ impl<'a> RowPairs<'a> {
                 Section::Lineage => self
                     .source
                     .restore_lineage(values::decode_lineage(&record.value)?),
+                Section::Releases => self.source.releases = Arc::new(values::decode_releases(&record.value)?),
                 Section::Row => {
                     self.next_staged = Some((record.key, record.value));
                     break;

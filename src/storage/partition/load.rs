@@ -15,7 +15,7 @@ use crate::ports::store::{Durability, Family, Store, StoreError};
 use crate::storage::partition::dropping::read_drop;
 use crate::storage::partition::entry::{EntryBuilder, EntryError};
 use crate::storage::partition::joining::finish_join;
-use crate::storage::partition::metadata::{read_digest, read_state, read_usage};
+use crate::storage::partition::metadata::{read_digest, read_releases, read_state, read_usage};
 use crate::storage::partition::rows::{ReadError, StoredRows, scan};
 use crate::storage::partition::search_index::SearchIndex;
 use crate::storage::partition::snapshot_install::finish_install;
@@ -68,6 +68,7 @@ pub fn load(
     finish_install(store, partition)?;
     finish_join(store, partition)?;
     loaded.state = read_state(store, partition)?;
+    loaded.state.releases = read_releases(store, partition)?;
     loaded.state.search_indexes = SearchIndex(&StoredRows { store, partition }).read_states()?;
     loaded.digest = read_digest(store, partition)?;
     loaded.usage = read_usage(store, partition)?;

@@ -1,12 +1,14 @@
 //! Access to a partition's stored state, digest, usage, Raft position and synced flag.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use crate::model::consensus::GroupId;
 use crate::model::digest::Digest;
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::lineage::Lineage;
 use crate::model::partition::PartitionState;
+use crate::model::releases::Releases;
 use crate::model::usage::NamespaceUsage;
 use crate::ports::store::{Family, Store, StoreView, WriteSet};
 use crate::storage::partition::rows::{ReadError, read_value, scan};
@@ -18,7 +20,8 @@ use crate::wire::keys::{meta, raft};
 use crate::wire::raft::{StoredApplied, decode_applied};
 use crate::wire::values;
 
-/// Reads a partition's state, or returns the initial state if none is stored.
+/// Reads a partition's state, or returns the initial state if none is stored. Omits the
+/// releases and the search indexes.
 pub fn read_state(store: &dyn Store, partition: PartitionId) -> Result<PartitionState, ReadError> {
     // The lineage only grows, so reading it last covers a concurrent write.
     let state = store.get(Family::Meta, &meta::partition_state(partition))?;
@@ -55,6 +58,24 @@ pub(super) fn put_state(set: &mut WriteSet, state: &PartitionState, stored: &Lin
     if state.lineage != *stored {
         let key = meta::lineage(state.partition);
         set.put(Family::Meta, &key, &values::encode_lineage(&state.lineage));
+    }
+}
+
+pub(super) fn read_releases(store: &dyn Store, partition: PartitionId) -> Result<Arc<Releases>, ReadError> {
+    let stored = read_value(
+        store,
+        Family::Meta,
+        &meta::releases(partition),
+        values::decode_releases,
+    )?;
+    Ok(Arc::new(stored.unwrap_or_default()))
+}
+
+/// Writes the summary of a partition's releases, unless it equals `stored`.
+pub(super) fn put_releases(set: &mut WriteSet, state: &PartitionState, stored: &Arc<Releases>) {
+    if state.releases != *stored {
+        let key = meta::releases(state.partition);
+        set.put(Family::Meta, &key, &values::encode_releases(&state.releases));
     }
 }
 

@@ -172,9 +172,15 @@ fn foreign_partition_keys_are_rejected_in_every_section() {
         }
         records
     };
-    let sections = Section::ALL
-        .into_iter()
-        .filter(|section| ![Section::Outcome, Section::Lineage, Section::Packs].contains(section));
+    let sections = Section::ALL.into_iter().filter(|section| {
+        ![
+            Section::Outcome,
+            Section::Lineage,
+            Section::Releases,
+            Section::Packs,
+        ]
+        .contains(section)
+    });
     for section in sections {
         let foreign = &foreign[position(&foreign, section)];
         let rejection = rejection_for(|records, _| {

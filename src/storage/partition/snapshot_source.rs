@@ -56,10 +56,11 @@ pub struct SentChunk {
 /// vector), the lineage, the digest and the rows.
 const CROSS_REGION_SECTIONS: [Section; 4] = [Section::State, Section::Lineage, Section::Digest, Section::Row];
 
-/// [`CROSS_REGION_SECTIONS`] and the idempotency records.
-const RESYNC_SECTIONS: [Section; 5] = [
+/// [`CROSS_REGION_SECTIONS`], the summary of releases and the idempotency records.
+const RESYNC_SECTIONS: [Section; 6] = [
     Section::State,
     Section::Lineage,
+    Section::Releases,
     Section::Digest,
     Section::Outcome,
     Section::Row,

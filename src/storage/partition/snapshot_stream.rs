@@ -33,9 +33,12 @@ pub struct PartitionPlacement {
 
 pub(super) fn family_of(section: Section) -> Family {
     match section {
-        Section::State | Section::Lineage | Section::Digest | Section::Synced | Section::Usage => {
-            Family::Meta
-        }
+        Section::State
+        | Section::Lineage
+        | Section::Releases
+        | Section::Digest
+        | Section::Synced
+        | Section::Usage => Family::Meta,
         Section::Applied => Family::Raft,
         Section::Outcome => Family::Idempotency,
         Section::Log => Family::Log,
@@ -55,6 +58,7 @@ pub(super) fn range_of(section: Section, partition: PartitionId) -> Option<KeyRa
     match section {
         Section::State => Some(single(&meta::partition_state(partition))),
         Section::Lineage => Some(single(&meta::lineage(partition))),
+        Section::Releases => Some(single(&meta::releases(partition))),
         Section::Digest => Some(DigestKey::partition_range(partition)),
         Section::Applied => Some(single(&raft::applied(partition))),
         Section::Outcome => Some(idempotency::partition_range(partition)),
@@ -136,6 +140,10 @@ impl SnapshotValidator {
             Section::Lineage => {
                 self.state.restore_lineage(values::decode_lineage(value)?);
                 *key == meta::lineage(partition)[..]
+            }
+            Section::Releases => {
+                values::decode_releases(value)?;
+                *key == meta::releases(partition)[..]
             }
             Section::Digest => {
                 let digest_key = DigestKey::decode(key)?;

@@ -239,6 +239,23 @@ pub fn lineage(partition: PartitionId) -> [u8; 3] {
     [LINEAGE_TAG, high, low]
 }
 
+const RELEASES_TAG: u8 = 0x30;
+
+/// Returns the key of the summary of a partition's releases. Written from feature level 3.
+#[must_use]
+pub fn releases(partition: PartitionId) -> [u8; 3] {
+    let [high, low] = partition.0.to_be_bytes();
+    [RELEASES_TAG, high, low]
+}
+
+const LOST_DEPENDENCIES_TAG: u8 = 0x31;
+
+/// Returns the key of the dependencies of releases that no region has. Written from feature level 3.
+#[must_use]
+pub fn lost_dependencies() -> [u8; 1] {
+    [LOST_DEPENDENCIES_TAG]
+}
+
 /// Returns the key of this node's region bootstrap state.
 #[must_use]
 pub fn bootstrap() -> [u8; 1] {

@@ -164,6 +164,7 @@ pub(super) fn stored() -> Vec<Seed> {
         losing_versions_written: 3,
         lost_incarnation: None,
         lineage: Lineage::default(),
+        releases: std::sync::Arc::default(),
         tombstones: atoll::model::rows::TombstoneTally { count: 1, bytes: 70 },
         unlogged: Unlogged::default(),
         search_indexes: Default::default(),

@@ -77,7 +77,7 @@ class Transfer:
 
     def keep_uploading(self):
         """Maintains a constant backlog, so that uploads use no more CPU time than necessary."""
-        backlog = max(64 * MIB, self.link.bytes_in(self.warm_up))
+        backlog = max(self.options.backlog_mib * MIB, self.link.bytes_in(self.warm_up))
         offsets = itertools.count(0, self.object_size)
 
         def upload():

@@ -13,8 +13,9 @@ from link_scenarios import SCENARIOS, Finding
 
 LINKS = {"clean": wan.Link(100, 300, 0), "lossy": wan.Link(100, 300, 0.1), "poor": wan.Link(200, 100, 1)}
 SYSTEMS = {"atoll": [wan.Atoll], "minio": [wan.MinioReno, wan.MinioBbr]}
-# MinIO sends many objects at once, and needs this long to complete them at a steady rate.
-COMPARISON_SECONDS = 40
+COMPARISON_SECONDS = 20
+# MinIO uses one connection per object, so a smaller backlog would limit its rate on a lossy link.
+COMPARISON_BACKLOG_MIB = 400
 UNSUPPORTED = "emulated links require root, iproute2, network namespaces and /dev/net/tun"
 # The exit status that scripts/test reports as a skipped step.
 SKIPPED = 75
@@ -31,6 +32,7 @@ def parse_options(arguments=None):
     parser.add_argument("--links", nargs="+", type=parse_link, default=list(LINKS.values()))
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=1)
     parser.add_argument("--object-kib", type=int, default=4096)
+    parser.add_argument("--backlog-mib", type=int, default=64)
     parser.add_argument("--seconds", type=float, default=10)
     parser.add_argument("--data", type=os.path.abspath)
     parser.add_argument("--output", type=Path, default="target/bench-links")
@@ -63,6 +65,7 @@ def measure(options, system, scenario, link):
 def compare(peers):
     """Returns the object replication rate by link and system, for the options of bench-peers."""
     options = parse_options([f"--binary={peers.binary}", f"--data={peers.data}", f"--output={peers.output}", f"--seconds={COMPARISON_SECONDS}"])
+    options.backlog_mib = COMPARISON_BACKLOG_MIB
     build_emulator(options)
     systems = [system for name in peers.systems for system in SYSTEMS.get(name, [])]
     return {str(link): {system.name: measure(options, system, "objects", link)[0] for system in systems} for link in options.links if systems}

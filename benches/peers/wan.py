@@ -143,6 +143,7 @@ class Deployment(contextlib.ExitStack):
             result = subprocess.run(self.command(line), cwd=self.directory, env=environment, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
         if result.returncode:
             raise Failed(f"{line}: {result.stderr[-500:]}")
+        return result.stdout
 
     def serve(self, site, line):
         with site.entered(), open(self.logs / f"{site.name}.log", "ab") as log:
@@ -256,12 +257,17 @@ class MinioReno(Deployment):
         for site in self.sites:
             self.environment[f"MC_HOST_{site.name}"] = f"http://minioadmin:minioadmin@{site.address}:{S3_PORT}"
             self.serve(site, f"minio server --address :{S3_PORT} data-{site.name}")
-        for line in ("ready source", "ready target", "admin replicate add source target", "mb source/bench", "anonymous set public source/bench"):
+        for site in self.sites:
+            until(f"{site.name} is ready", lambda: site.request(S3_PORT, "GET", "/minio/health/cluster") == b"")
+        self.received = {}
+        for line in ("admin replicate add source target", "mb source/bench", "anonymous set public source/bench"):
             self.run(self.source, f"mc {line}")
 
     def object_bytes(self):
-        # An object's directory appears once the object is complete.
-        return len(os.listdir(self.directory / "data-target/bench")) * self.options.object_kib * 1024
+        """Returns the TCP payload received. Concurrent objects can take a minute to complete."""
+        sockets = self.run(self.target, f"ss --tcp --info --numeric --oneline dst {self.source.address}")
+        self.received |= re.findall(r"(\S+:\d+ +\S+:\d+) .*bytes_received:(\d+)", re.sub(" +", " ", sockets))
+        return sum(map(int, self.received.values()))
 
 
 class MinioBbr(MinioReno):

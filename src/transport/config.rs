@@ -99,6 +99,8 @@ impl QuicConfig {
             .send_window(send_buffer::BACKGROUND_BYTES)
             .keep_alive_interval(Some(self.keep_alive_interval))
             .max_idle_timeout(Some(idle_timeout))
+            // Detects loss by time alone. On a fast link, slight reordering displaces many packets.
+            .packet_threshold(u32::MAX)
             .datagram_receive_buffer_size(None)
             .congestion_controller_factory(Arc::new(congestion::Factory));
         Arc::new(transport)

@@ -5,6 +5,8 @@
 //! round-trip time. This file connects that state machine to quinn.
 
 mod bandwidth;
+mod ceiling;
+mod loss;
 mod window;
 
 #[cfg(test)]
@@ -24,6 +26,10 @@ use window::{Ack, Window};
 /// Round-trip time below which the window is at least CUBIC's. On such paths, delay reflects
 /// thread scheduling more than queueing, and CUBIC recovers from a loss within milliseconds.
 const LOCAL_ROUND_TRIP: Duration = Duration::from_millis(5);
+
+/// Size at which CUBIC's window stops growing. A larger window would only fill the socket buffer of
+/// a busy receiver, where it delays the heartbeats of all connections.
+const LOCAL_WINDOW_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
 /// A window so large that quinn does not pace. Reported only while the real window has room.
 const UNPACED_WINDOW_BYTES: u64 = 1 << 32;
@@ -56,7 +62,7 @@ impl Controller for PathController {
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.is_local = rtt.min() < LOCAL_ROUND_TRIP;
-        if self.is_local {
+        if self.is_local && self.cubic.window() < LOCAL_WINDOW_BYTES_MAX {
             self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
         }
         self.window.on_ack(Ack {

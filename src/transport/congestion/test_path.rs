@@ -10,10 +10,18 @@ const TICK: Duration = Duration::from_millis(1);
 
 enum Control {
     Atoll(Box<Window>),
-    Reno {
+    Tcp {
+        variant: Tcp,
         packets: f64,
-        last_backoff: Option<Instant>,
+        /// Time of the last reduction, and the window before it.
+        last_backoff: Option<(Instant, f64)>,
     },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Tcp {
+    Reno,
+    Cubic,
 }
 
 struct Flow {
@@ -28,7 +36,7 @@ impl Flow {
     fn window(&self) -> u64 {
         match &self.control {
             Control::Atoll(window) => window.bytes(),
-            Control::Reno { packets, .. } => *packets as u64 * PACKET_BYTES,
+            Control::Tcp { packets, .. } => *packets as u64 * PACKET_BYTES,
         }
     }
 
@@ -72,16 +80,23 @@ impl Flow {
                 });
                 window.on_end_acks(self.in_flight_bytes);
             }
-            Control::Reno {
+            Control::Tcp {
+                variant,
                 packets,
                 last_backoff,
             } => match *last_backoff {
-                Some(time) if sent <= time => {}
+                Some((time, _)) if sent <= time => {}
                 _ if packet.is_lost => {
-                    *packets = (*packets / 2.0).max(2.0);
-                    *last_backoff = Some(now);
+                    *last_backoff = Some((now, *packets));
+                    let backoff = if *variant == Tcp::Reno { 0.5 } else { 0.7 };
+                    *packets = (*packets * backoff).max(2.0);
                 }
-                Some(_) => *packets += 1.0 / *packets,
+                Some(_) if *variant == Tcp::Reno => *packets += 1.0 / *packets,
+                Some((time, peak)) => {
+                    // RFC 9438, sections 4.2 and 4.3.
+                    let seconds = (now - time).as_secs_f64() - (0.75 * peak).cbrt();
+                    *packets += (peak + 0.4 * seconds.powi(3) - *packets).max(0.53) / *packets;
+                }
                 None => *packets += 1.0,
             },
         }
@@ -122,12 +137,15 @@ pub(super) struct Path {
     pub(super) wake_interval_ms: u64,
     /// Whether senders have only one packet to send per round trip.
     pub(super) is_idle: bool,
+    /// Whether the buffer is a token bucket, which drops excess packets but delays none.
+    pub(super) is_policed: bool,
     loss: f64,
     epoch: Instant,
     now: Instant,
     busy_until: Instant,
     flows: Vec<Flow>,
-    packets: VecDeque<Packet>,
+    /// Delivered packets and lost packets, each in the order of their feedback.
+    packets: [VecDeque<Packet>; 2],
     random: u64,
 }
 
@@ -142,12 +160,13 @@ impl Path {
             buffer: rtt,
             wake_interval_ms: 1,
             is_idle: false,
+            is_policed: false,
             loss,
             epoch: now,
             now,
             busy_until: now,
             flows: Vec::new(),
-            packets: VecDeque::new(),
+            packets: Default::default(),
             random: 1,
         }
     }
@@ -159,8 +178,9 @@ impl Path {
         ))));
     }
 
-    pub(super) fn add_reno(&mut self) {
-        self.add(Control::Reno {
+    pub(super) fn add_tcp(&mut self, variant: Tcp) {
+        self.add(Control::Tcp {
+            variant,
             packets: 10.0,
             last_backoff: None,
         });
@@ -187,18 +207,13 @@ impl Path {
             if !tick.is_multiple_of(self.wake_interval_ms) {
                 continue;
             }
-            while self
-                .packets
-                .front()
-                .is_some_and(|packet| packet.feedback <= self.now)
-            {
-                let packet = self.packets.pop_front().unwrap();
+            while let Some(packet) = self.next_feedback() {
                 self.flows[packet.flow].on_feedback(self.now, &packet);
-                peak_rtt = peak_rtt.max(self.now - packet.sent);
                 if packet.is_lost {
                     lost += packet_share;
                 } else {
                     shares[packet.flow] += packet_share;
+                    peak_rtt = peak_rtt.max(self.now - packet.sent);
                 }
             }
             self.send();
@@ -210,6 +225,12 @@ impl Path {
         }
     }
 
+    fn next_feedback(&mut self) -> Option<Packet> {
+        let now = self.now;
+        let mut queues = self.packets.iter_mut();
+        queues.find(|queue| queue.front().is_some_and(|packet| packet.feedback <= now))?.pop_front()
+    }
+
     fn send(&mut self) {
         let first = (self.next_random() * self.flows.len() as f64) as usize;
         for flow in (first..self.flows.len()).chain(0..first) {
@@ -219,10 +240,12 @@ impl Path {
                 if !is_lost {
                     self.busy_until += Duration::from_secs_f64(self.packet_seconds());
                 }
-                self.packets.push_back(Packet {
+                let departure = if self.is_policed { self.now } else { self.busy_until };
+                let delay = if is_lost { self.rtt * 9 / 8 } else { self.rtt };
+                self.packets[usize::from(is_lost)].push_back(Packet {
                     flow,
                     sent: self.now,
-                    feedback: self.busy_until + self.rtt,
+                    feedback: departure + delay,
                     is_lost,
                 });
             }

@@ -5,7 +5,8 @@
 //! link, the gain is then also the ratio of the loaded to the idle round-trip time.
 //!
 //! - The gain rests at [`CRUISE_GAIN`], which leaves most of the bottleneck's buffer to other flows.
-//! - The gain rises while no queue forms, and falls under heavy loss. Light loss is ignored.
+//! - The gain rises while no queue forms, and falls under heavy loss. Random loss is ignored.
+//! - A [`Ceiling`] limits the window after the buffer has overflowed.
 //! - A periodic *probe* raises the gain for one round to claim a share of a contended link.
 //! - A periodic *drain* lowers the gain to measure the round-trip time without Atoll's own queue.
 //!   The result includes the queue of competing flows, which therefore cannot starve Atoll.
@@ -15,9 +16,11 @@
 use std::time::{Duration, Instant};
 
 use super::bandwidth::Bandwidth;
+use super::ceiling::Ceiling;
+use super::loss::Loss;
 
 /// Approximate size of a full packet.
-const PACKET_BYTES: u64 = 1_450;
+pub(super) const PACKET_BYTES: u64 = 1_450;
 /// Window of a new path, and the minimum for a lightly used path without heavy loss.
 pub(super) const INITIAL_BYTES: u64 = 32 * PACKET_BYTES;
 /// Added to every window, so that delayed acknowledgments cannot stall a slow path.
@@ -40,10 +43,6 @@ const RECOVERY_STEP: f64 = 0.02;
 
 /// Ratio of the round-trip time to its base that indicates a queue.
 const QUEUE_RATIO: f64 = 1.05;
-/// Losing one byte per this many delivered bytes indicates a lossy path rather than congestion.
-const DELIVERED_PER_TOLERATED_LOSS: u64 = 20;
-/// Loss beyond that tolerance that counts as heavy. Fewer packets are often lost by chance.
-const HEAVY_LOSS_BYTES: u64 = 16 * PACKET_BYTES;
 
 /// Most that quinn sends between two checks of [`Window::may_skip_pacing`].
 const BATCH_BYTES: u64 = 10 * PACKET_BYTES;
@@ -71,6 +70,7 @@ struct Span {
     start: Instant,
     min_rtt: Duration,
     acked_bytes: u64,
+    lost_bytes: u64,
     app_limited_bytes: u64,
 }
 
@@ -80,6 +80,7 @@ impl Span {
             start,
             min_rtt: Duration::MAX,
             acked_bytes: 0,
+            lost_bytes: 0,
             app_limited_bytes: 0,
         }
     }
@@ -115,11 +116,18 @@ pub(super) struct Window {
     busy_rounds: u64,
     /// The current drain, or the next if its start is in the future.
     drain: Span,
-    /// Lost bytes that later deliveries have not offset.
-    excess_loss_bytes: u64,
+    /// Time from which rounds no longer reflect the last drain.
+    refilled: Instant,
+    ceiling: Ceiling,
+    loss: Loss,
     last_backoff: Instant,
     /// Bytes that acknowledgments have released for sending, but that are still waiting.
     catch_up_bytes: u64,
+    /// Bytes that losses have released since the last acknowledgment.
+    lost_bytes: u64,
+    last_ack: Instant,
+    /// Bytes by which the latest acknowledgments fell short of the target rate.
+    shortfall_bytes: f64,
 }
 
 impl Window {
@@ -140,9 +148,14 @@ impl Window {
             delay_ratio: 1.0,
             busy_rounds: 0,
             drain: Span::new(next_drain),
-            excess_loss_bytes: 0,
+            refilled: now,
+            ceiling: Ceiling::new(now),
+            loss: Loss::new(),
             last_backoff: now,
             catch_up_bytes: 0,
+            lost_bytes: 0,
+            last_ack: now,
+            shortfall_bytes: 0.0,
         }
     }
 
@@ -167,20 +180,21 @@ impl Window {
         if ack.sent >= self.drain.start {
             self.drain.record(ack);
         }
-        let tolerated_bytes = ack.bytes / DELIVERED_PER_TOLERATED_LOSS;
-        self.excess_loss_bytes = self.excess_loss_bytes.saturating_sub(tolerated_bytes);
+        self.loss.on_ack(ack.bytes, self.bytes);
+        self.ceiling.on_ack(ack.sent, (ack.now - ack.sent).saturating_sub(self.base_rtt));
         if self.bandwidth.on_ack(ack.now, ack.sent, ack.bytes) {
             self.on_sample(ack);
         }
+        let growth_bytes = self.allowed_growth(ack);
         let previous_bytes = self.bytes;
         if self.bytes > self.target_bytes {
             // A window below the bytes in flight would block urgent streams, and in quinn also
             // acknowledgments. Shrinking by less than was delivered keeps packets flowing.
             self.bytes -= (self.bytes - self.target_bytes).min(ack.bytes * 2 / 3);
         } else {
-            self.bytes = self.target_bytes.min(self.bytes + ack.bytes);
+            self.bytes = self.target_bytes.min(self.bytes + growth_bytes);
         }
-        let released_bytes = ack.bytes + self.bytes - previous_bytes;
+        let released_bytes = std::mem::take(&mut self.lost_bytes) + ack.bytes + self.bytes - previous_bytes;
         self.catch_up_bytes = if ack.app_limited {
             0
         } else {
@@ -199,13 +213,18 @@ impl Window {
     }
 
     pub(super) fn on_loss(&mut self, now: Instant, sent: Instant, bytes: u64) {
-        if sent > self.last_backoff {
-            self.excess_loss_bytes += bytes;
+        if sent >= self.drain.start {
+            self.drain.lost_bytes += bytes;
         }
-        if self.excess_loss_bytes > HEAVY_LOSS_BYTES {
+        if self.is_saturated() {
+            self.ceiling.on_loss(now, sent, self.bytes);
+        }
+        if sent > self.last_backoff && self.loss.on_loss(bytes) {
             self.back_off(now, sent);
         }
-        self.bytes -= self.bytes.saturating_sub(self.target_bytes).min(bytes);
+        let removed_bytes = self.bytes.saturating_sub(self.target_bytes).min(bytes);
+        self.bytes -= removed_bytes;
+        self.lost_bytes += bytes - removed_bytes;
     }
 
     /// Lowers the gain after heavy loss or an explicit congestion notification, unless the
@@ -213,7 +232,6 @@ impl Window {
     pub(super) fn back_off(&mut self, now: Instant, sent: Instant) {
         if sent > self.last_backoff {
             self.last_backoff = now;
-            self.excess_loss_bytes = 0;
             self.gain = (self.gain.min(CRUISE_GAIN) * BACKOFF).max(DRAIN_GAIN);
         }
     }
@@ -223,12 +241,31 @@ impl Window {
         *self = Self::starting(now, self.drain.start);
     }
 
+    /// Returns the most that the window may grow. Growth only fills the gaps between
+    /// acknowledgments, because a burst after each drain would overflow a shallow buffer.
+    fn allowed_growth(&mut self, ack: Ack) -> u64 {
+        let gap = ack.now - std::mem::replace(&mut self.last_ack, ack.now);
+        if self.is_starting() || !self.is_saturated() {
+            return ack.bytes;
+        }
+        if !gap.is_zero() {
+            let due_bytes = self.target_bytes as f64 * gap.div_duration_f64(self.base_rtt).min(1.0);
+            let carried_bytes = self.shortfall_bytes.clamp(-(INITIAL_BYTES as f64), PACKET_BYTES as f64);
+            self.shortfall_bytes = carried_bytes + due_bytes;
+        }
+        let growth_bytes = (self.shortfall_bytes as u64).saturating_sub(ack.bytes).min(ack.bytes);
+        self.shortfall_bytes -= (ack.bytes + growth_bytes) as f64;
+        growth_bytes
+    }
+
     fn on_sample(&mut self, ack: Ack) {
         if ack.sent >= self.round.start {
             self.finish_round(ack.now);
         }
         if ack.sent - self.drain.start > self.drain_duration() {
             self.base_rtt = self.drain.min_rtt;
+            self.refilled = ack.now + (self.base_rtt * 5 / 2).min(DRAIN_INTERVAL / 4);
+            self.loss.on_drain(self.drain.acked_bytes, self.drain.lost_bytes);
             self.drain = Span::new(ack.now + until_next_drain(ack.now - self.drain.start));
         }
         self.target_bytes = self.bytes_at(self.current_gain(ack.now));
@@ -249,17 +286,25 @@ impl Window {
             // Without a queue, either bandwidth is free or acknowledgments arrive in bursts.
             // A larger window is the remedy for both.
             let step = QUEUE_RATIO - self.delay_ratio;
-            if step > 0.0 || !self.bandwidth.is_growing() {
+            let applies = if step > 0.0 {
+                self.bytes_at(self.gain) < self.ceiling.bytes() as u64
+            } else {
+                !self.bandwidth.is_growing()
+            };
+            if applies {
                 self.gain = (self.gain + step).clamp(CRUISE_GAIN, STARTUP_GAIN);
             }
         }
         if self.is_saturated() {
             self.bandwidth.expire_round();
+            if (self.refilled..self.drain.start).contains(&now) {
+                self.ceiling.on_round(round.min_rtt, self.base_rtt, self.bytes);
+            }
         }
     }
 
     fn current_gain(&self, now: Instant) -> f64 {
-        if self.gain >= STARTUP_GAIN || !self.is_saturated() {
+        if self.is_starting() || !self.is_saturated() {
             self.gain
         } else if now >= self.drain.start && now - self.drain.start < self.drain_duration() {
             DRAIN_GAIN
@@ -278,13 +323,19 @@ impl Window {
         self.busy_rounds >= 2
     }
 
+    /// Returns whether neither a queue nor an overflow has shown the limit of the path.
+    fn is_starting(&self) -> bool {
+        self.gain >= STARTUP_GAIN && self.ceiling.bytes().is_infinite()
+    }
+
     fn drain_duration(&self) -> Duration {
         self.base_rtt * 5 / 4
     }
 
     fn bytes_at(&self, gain: f64) -> u64 {
         let product = self.bandwidth.bytes_per_second() * self.base_rtt.as_secs_f64();
-        (gain * product) as u64 + EXTRA_BYTES
+        let modeled_bytes = (gain * product) as u64 + EXTRA_BYTES;
+        modeled_bytes.min(self.ceiling.bytes() as u64).max(EXTRA_BYTES)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::test_path::Path;
+use super::test_path::{Path, Tcp};
 
 fn saturated(mut path: Path) -> Path {
     path.add_atoll();
@@ -15,7 +15,7 @@ fn fills_lossy_links_with_a_short_queue() {
     for (rtt_ms, mbit, loss) in [
         (100, 300.0, 0.001),
         (200, 100.0, 0.01),
-        (100, 20.0, 0.03),
+        (100, 50.0, 0.1),
         (50, 10.0, 0.0),
     ] {
         let outcome = saturated(Path::new(rtt_ms, mbit, loss)).run(4);
@@ -25,15 +25,25 @@ fn fills_lossy_links_with_a_short_queue() {
 }
 
 #[test]
-fn shares_the_link_with_reno() {
-    for connections in [1, 3, 9] {
+fn shares_the_link_with_tcp() {
+    for (connections, buffer_ms, tcp) in [(1, 100, Tcp::Reno), (9, 25, Tcp::Cubic), (1, 10, Tcp::Reno)] {
         let mut path = Path::new(100, 50.0, 0.0);
+        path.buffer = Duration::from_millis(buffer_ms);
         (0..connections).for_each(|_| path.add_atoll());
-        path.run(7);
-        path.add_reno();
+        path.run(4);
+        path.add_tcp(tcp);
         let outcome = path.run(30);
-        assert!((0.2..0.7).contains(&outcome.shares[connections]), "{outcome:?}");
+        assert!((0.2..0.7).contains(&outcome.shares[connections]), "{buffer_ms} ms: {outcome:?}");
     }
+}
+
+#[test]
+fn policer_is_not_mistaken_for_random_loss() {
+    let mut path = saturated(Path::new(100, 50.0, 0.0));
+    path.is_policed = true;
+    path.run(3);
+    let outcome = path.run(10);
+    assert!(outcome.utilization() > 0.85 && outcome.loss < 0.1, "{outcome:?}");
 }
 
 #[test]
@@ -45,18 +55,18 @@ fn late_connection_receives_a_share() {
 }
 
 #[test]
-fn shallow_buffer_keeps_loss_within_the_tolerance() {
+fn shallow_buffer_rarely_overflows() {
     let mut path = Path::new(100, 50.0, 0.0);
     path.buffer = Duration::from_millis(10);
     let outcome = saturated(path).run(10);
-    assert!(outcome.utilization() > 0.85 && outcome.loss < 0.05, "{outcome:?}");
+    assert!(outcome.utilization() > 0.9 && outcome.loss < 0.005, "{outcome:?}");
 }
 
 #[test]
 fn rarely_scheduled_sender_fills_the_link() {
-    let mut path = Path::new(100, 100.0, 0.0);
+    let mut path = Path::new(200, 50.0, 0.1);
     path.wake_interval_ms = 10;
-    let outcome = saturated(path).run(4);
+    let outcome = saturated(path).run(10);
     assert!(outcome.utilization() > 0.9, "{outcome:?}");
 }
 

@@ -2,6 +2,7 @@
 
 use std::net::UdpSocket;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use crate::ports::link_conformance::{self as conformance, target, within};
 use crate::supervision::Supervisor;
 
 use super::connection::QuicConnection;
+use super::send_buffer::SendBuffer;
 use super::test_network::{LOOPBACK, TestNetwork, bind_with, cluster, dial_target, last_rejection_reason};
 use super::{BindError, QuicNetwork};
 
@@ -397,4 +399,38 @@ async fn dial_escapes_a_stale_nat_mapping() {
     site.shutdown().await;
     let error = within(accepted.closed()).await;
     assert!(matches!(error, LinkError::ClosedByPeer { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn blocked_urgent_write_is_retried_without_a_wakeup() {
+    let cluster = cluster();
+    let (_dialer, _acceptor, dialed, _accepted) = raw_pair(&cluster).await;
+    let mut blocked_polls = 0..8;
+    let write = std::future::poll_fn(|_| blocked_polls.next().map_or(Poll::Ready(()), |_| Poll::Pending));
+    let buffer = SendBuffer::new(dialed.quic().clone());
+    within(buffer.write(Priority::Control, write)).await;
+}
+
+/// The final stream also covers quinn-rs/quinn#2809: thousands of unread packets are not gaps.
+#[tokio::test]
+async fn canceled_bulk_data_is_not_transmitted() {
+    const FRAME_BYTES: usize = 4_000_000;
+    let pair = conformance::connected(&cluster()).await;
+    let frame = Bytes::from(vec![7; FRAME_BYTES]);
+    let (mut canceled, unwanted) = conformance::stream(&pair).await;
+    let (mut sent, mut wanted) = conformance::stream(&pair).await;
+    canceled.sender.set_priority(Priority::Foreground);
+    sent.sender.set_priority(Priority::Background);
+    canceled.sender.send(frame.clone()).await.unwrap();
+    sent.sender.send(frame.clone()).await.unwrap();
+    drop((canceled, unwanted, sent));
+    within(async {
+        while pair.accepted.traffic().received_bytes < FRAME_BYTES as u64 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+    assert_eq!(within(wanted.receiver.receive()).await, Ok(Some(frame)));
+    assert_eq!(within(wanted.receiver.receive()).await, Ok(None));
+    assert!(pair.accepted.traffic().received_bytes < 2 * FRAME_BYTES as u64);
 }

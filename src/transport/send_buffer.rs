@@ -60,7 +60,12 @@ impl SendBuffer {
         }
     }
 
-    fn poll_write<F: Future>(&self, priority: Priority, mut write: Pin<&mut F>, context: &mut Context<'_>) -> Poll<F::Output> {
+    fn poll_write<F: Future>(
+        &self,
+        priority: Priority,
+        mut write: Pin<&mut F>,
+        context: &mut Context<'_>,
+    ) -> Poll<F::Output> {
         let connection = self.connection.lock();
         let mut poll = write.as_mut().poll(context);
         if poll.is_pending() && priority > Priority::Background {

@@ -30,7 +30,8 @@ const GROWTH_FACTOR: usize = 16;
 
 /// Sends frames on a stream. Dropping it finishes the stream.
 pub(super) struct QuicSender {
-    stream: SendStream,
+    /// Present until the sender is dropped.
+    stream: Option<SendStream>,
     link: Arc<Link>,
     cap: Arc<Cap>,
     priority: Priority,
@@ -43,7 +44,7 @@ pub(super) struct QuicSender {
 impl QuicSender {
     pub(super) fn new(stream: SendStream, link: Arc<Link>, cap: Arc<Cap>) -> Self {
         Self {
-            stream,
+            stream: Some(stream),
             link,
             cap,
             priority: Priority::Normal,
@@ -66,9 +67,10 @@ impl QuicSender {
     }
 
     async fn write_admitted(&mut self) -> Result<(), LinkError> {
+        let stream = self.stream.as_mut().expect("only `drop` takes the stream");
         while self.admitted.iter().any(|part| !part.is_empty()) {
             // The chunks are advanced in place, so cancellation leaves exactly the unsent bytes.
-            let write = self.stream.write_chunks(&mut self.admitted);
+            let write = stream.write_chunks(&mut self.admitted);
             self.link
                 .send_buffer
                 .write(self.priority, write)
@@ -104,10 +106,27 @@ impl FrameSender for QuicSender {
 
     fn set_priority(&mut self, priority: Priority) {
         self.priority = priority;
-        // quinn's default is zero. The call fails only on a closed stream, which `send` reports.
-        let _ = self
-            .stream
-            .set_priority(priority as i32 - Priority::Normal as i32);
+        if let Some(stream) = &self.stream {
+            // quinn's default is zero. The call fails only on a closed stream, which `send` reports.
+            let _ = stream.set_priority(priority as i32 - Priority::Normal as i32);
+        }
+    }
+}
+
+impl Drop for QuicSender {
+    /// Discards buffered bulk data if the peer stops reading later. quinn would still transmit it.
+    fn drop(&mut self) {
+        if self.priority < Priority::Normal
+            && let Some(mut stream) = self.stream.take()
+            && stream.finish().is_ok()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(async move {
+                if let Ok(Some(code)) = stream.stopped().await {
+                    let _ = stream.reset(code);
+                }
+            });
+        }
     }
 }
 

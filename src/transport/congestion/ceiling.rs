@@ -63,7 +63,11 @@ impl Ceiling {
     }
 
     pub(super) fn on_ack(&mut self, sent: Instant, queue: Duration) {
-        if self.samples.back().is_none_or(|(time, _)| sent - *time >= SAMPLE_SPACING) {
+        if self
+            .samples
+            .back()
+            .is_none_or(|(time, _)| sent - *time >= SAMPLE_SPACING)
+        {
             if self.samples.len() == SAMPLES_MAX {
                 self.samples.pop_front();
             }

@@ -228,7 +228,9 @@ impl Path {
     fn next_feedback(&mut self) -> Option<Packet> {
         let now = self.now;
         let mut queues = self.packets.iter_mut();
-        queues.find(|queue| queue.front().is_some_and(|packet| packet.feedback <= now))?.pop_front()
+        queues
+            .find(|queue| queue.front().is_some_and(|packet| packet.feedback <= now))?
+            .pop_front()
     }
 
     fn send(&mut self) {
@@ -240,7 +242,11 @@ impl Path {
                 if !is_lost {
                     self.busy_until += Duration::from_secs_f64(self.packet_seconds());
                 }
-                let departure = if self.is_policed { self.now } else { self.busy_until };
+                let departure = if self.is_policed {
+                    self.now
+                } else {
+                    self.busy_until
+                };
                 let delay = if is_lost { self.rtt * 9 / 8 } else { self.rtt };
                 self.packets[usize::from(is_lost)].push_back(Packet {
                     flow,

@@ -181,7 +181,8 @@ impl Window {
             self.drain.record(ack);
         }
         self.loss.on_ack(ack.bytes, self.bytes);
-        self.ceiling.on_ack(ack.sent, (ack.now - ack.sent).saturating_sub(self.base_rtt));
+        self.ceiling
+            .on_ack(ack.sent, (ack.now - ack.sent).saturating_sub(self.base_rtt));
         if self.bandwidth.on_ack(ack.now, ack.sent, ack.bytes) {
             self.on_sample(ack);
         }
@@ -250,10 +251,14 @@ impl Window {
         }
         if !gap.is_zero() {
             let due_bytes = self.target_bytes as f64 * gap.div_duration_f64(self.base_rtt).min(1.0);
-            let carried_bytes = self.shortfall_bytes.clamp(-(INITIAL_BYTES as f64), PACKET_BYTES as f64);
+            let carried_bytes = self
+                .shortfall_bytes
+                .clamp(-(INITIAL_BYTES as f64), PACKET_BYTES as f64);
             self.shortfall_bytes = carried_bytes + due_bytes;
         }
-        let growth_bytes = (self.shortfall_bytes as u64).saturating_sub(ack.bytes).min(ack.bytes);
+        let growth_bytes = (self.shortfall_bytes as u64)
+            .saturating_sub(ack.bytes)
+            .min(ack.bytes);
         self.shortfall_bytes -= (ack.bytes + growth_bytes) as f64;
         growth_bytes
     }

@@ -33,7 +33,10 @@ fn shares_the_link_with_tcp() {
         path.run(4);
         path.add_tcp(tcp);
         let outcome = path.run(30);
-        assert!((0.2..0.7).contains(&outcome.shares[connections]), "{buffer_ms} ms: {outcome:?}");
+        assert!(
+            (0.2..0.7).contains(&outcome.shares[connections]),
+            "{buffer_ms} ms: {outcome:?}"
+        );
     }
 }
 

@@ -15,7 +15,7 @@ use crate::backup::target::Target;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::{kms_keys, system_records};
 use crate::coordinator::kms_keys::identity;
-use crate::coordinator::proxied_writes;
+use crate::coordinator::proxied;
 use crate::model::change::ConflictPolicy;
 use crate::model::feed::{Event, Selector, Value};
 use crate::model::ids::{HandlerName, Namespace, Tenant};
@@ -30,7 +30,7 @@ const OPERATIONAL_PREFIXES: [&str; 8] = [
     "consumer:backup/",
     "consumer:sink/",
     "dns-drain/",
-    proxied_writes::PREFIX,
+    proxied::PREFIX,
     "restore",
     "site:",
 ];

@@ -56,7 +56,7 @@ pub(crate) fn record_ids(store: &dyn Store, namespace: &Namespace) -> Result<Vec
 }
 
 /// Like [`record_ids`], but only for the keys that start with `prefix`.
-pub(super) fn record_ids_with_prefix(
+pub(crate) fn record_ids_with_prefix(
     store: &dyn Store,
     namespace: &Namespace,
     prefix: &str,

@@ -17,6 +17,8 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::executor::Executor;
+use crate::coordinator::iam::IamRecords;
+use crate::coordinator::proxied::cleanup::Cleanup;
 use crate::coordinator::settings_store::touch;
 use crate::model::digest::DigestSum;
 use crate::model::errors::RegionError;
@@ -67,6 +69,8 @@ pub(crate) struct DroppedData {
     pub(crate) handles: Arc<[PartitionHandle]>,
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) executor: Arc<Executor>,
+    pub(crate) iam: Arc<IamRecords>,
+    pub(crate) global_iam: Arc<IamRecords>,
 }
 
 struct DroppedDataWorker {
@@ -78,6 +82,7 @@ struct DroppedDataWorker {
     swept: BTreeMap<PartitionId, DigestSum>,
     /// The partitions in the last complete pass over the dropped generations.
     cleaned: Vec<PartitionId>,
+    proxy_records: Cleanup,
 }
 
 impl DroppedData {
@@ -87,6 +92,7 @@ impl DroppedData {
             remaining: BTreeMap::new(),
             swept: BTreeMap::new(),
             cleaned: Vec::new(),
+            proxy_records: Cleanup::default(),
         };
         supervisor.spawn_worker(Spec::new("dropped-data"), Schedule::every(POLL_INTERVAL), create);
     }
@@ -237,7 +243,11 @@ impl Worker for DroppedDataWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let rolled_back = self.data.roll_back_bindings().await;
         let swept = rolled_back.and(self.sweep_collections().await);
-        let result = swept.and(self.delete_namespaces(activity).await);
+        let mut result = swept.and(self.delete_namespaces(activity).await);
+        if self.data.may_write(SYSTEM_PARTITION) {
+            let cleaning = self.proxy_records.run(&self.data.iam, &self.data.global_iam);
+            result = result.and(Box::pin(cleaning).await);
+        }
         result.map(|()| Next::Scheduled).map_err(external)
     }
 }

@@ -73,10 +73,15 @@ impl Frontiers {
     /// # Errors
     /// Fails if a partition has no reachable quorum.
     pub(super) async fn capture(&self) -> Result<Frontier, RegionError> {
+        self.capture_in(PartitionScope::All).await
+    }
+
+    /// Like [`Self::capture`], but only for the partitions in `scope`.
+    pub(super) async fn capture_in(&self, scope: PartitionScope) -> Result<Frontier, RegionError> {
         let resynced: PartitionSet = self
             .partitions
             .ids()
-            .filter(|id| self.groups.is_resynced(*id))
+            .filter(|id| scope.includes(*id) && self.groups.is_resynced(*id))
             .collect();
         self.collect(resynced, BarrierRequest::Capture).await
     }

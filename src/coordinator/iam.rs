@@ -43,21 +43,10 @@ impl IamRecords {
         payload: Bytes,
         expected: &RegisterRow,
     ) -> Result<(), RegionError> {
-        self.write_expiring(record, payload, None, expected).await
-    }
-
-    /// Like [`Self::write`], with an optional expiration time.
-    pub(super) async fn write_expiring(
-        &self,
-        record: RecordId,
-        payload: Bytes,
-        expires_at: Option<WallTime>,
-        expected: &RegisterRow,
-    ) -> Result<(), RegionError> {
         let content = Content {
             content_type: "application/octet-stream".to_owned(),
             payload,
-            expires_at,
+            expires_at: None,
         };
         // A concurrent write in another region is kept as a sibling and also takes effect.
         let context = Some(expected.versions().iter().map(RegisterVersion::version).collect());
@@ -79,6 +68,30 @@ impl IamRecords {
             ))),
             Err(rejection) => Err(RegionError::Internal(rejection.to_string())),
         }
+    }
+
+    /// Replaces the versions in `observed`, or deletes them if `payload` is `None`. Versions that
+    /// were written in the meantime remain as siblings.
+    pub(super) async fn replace(
+        &self,
+        record: RecordId,
+        payload: Option<Bytes>,
+        observed: &RegisterRow,
+    ) -> Result<(), RegionError> {
+        let context = Some(observed.versions().iter().map(RegisterVersion::version).collect());
+        let operation = match payload {
+            Some(payload) => {
+                let content = Content {
+                    content_type: "application/octet-stream".to_owned(),
+                    payload,
+                    expires_at: None,
+                };
+                Operation::PutRegister { content, context }
+            }
+            None => Operation::DeleteRegister { context },
+        };
+        let write = WriteRequest::new(record.namespace, record.key, Precondition::None, operation);
+        self.write_all(vec![write]).await
     }
 
     /// Stores the cursor of a durable consumer, creating the consumer if necessary.

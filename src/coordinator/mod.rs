@@ -63,7 +63,7 @@ pub(crate) mod peers;
 pub(crate) mod placement_admin;
 pub mod placements;
 pub(crate) mod protection;
-pub(crate) mod proxied_writes;
+pub(crate) mod proxied;
 mod quorum_chunks;
 pub(crate) mod reader;
 pub(crate) mod region_admin;

@@ -39,8 +39,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<coordinator::departure_survey::UnshippedRange>();
     sampler.add::<coordinator::elections::Candidate>();
     sampler.add::<coordinator::elections::Reservation>();
-    sampler.add::<coordinator::proxied_writes::MemberSwitch>();
-    sampler.add::<coordinator::proxied_writes::ProxiedWrites>();
+    sampler.add::<coordinator::proxied::member::BucketAccess>();
+    sampler.add::<coordinator::proxied::record::DependencyUpdate>();
     sampler.add::<coordinator::response::Response>();
     sampler.add::<coordinator::rollback_survey::RollbackReport>();
     sampler.add::<health::status::StatusView>();

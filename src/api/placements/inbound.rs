@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody as _};
-use axum::http::Response;
+use axum::http::{Request, Response, StatusCode};
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -12,11 +12,13 @@ use crate::admission::pools::Queue;
 use crate::api::placements::Routed;
 use crate::api::placements::channel::{self, Outgoing, Permits, Side};
 use crate::api::placements::outbound::request_context;
-use crate::api::placements::switching::{CATCH_UP_HEADER, PREVIOUS_MEMBER_HEADER, can_take_over, catch_up};
+use crate::api::placements::switching::{CATCH_UP_HEADER, DEPENDENCIES_HEADER, catch_up, take_dependencies};
 use crate::api::relay::{encode_headers, inbound};
 use crate::api::server::OpenEndedResponse;
 use crate::api::{ApiService, NativeApi, s3};
 use crate::auth::relay::{RelayCipher, StreamCipher};
+use crate::coordinator::proxied::member::{BucketAccess, Readiness};
+use crate::coordinator::proxied::record::DependencyUpdate;
 use crate::model::errors::RegionError;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Stream;
@@ -27,21 +29,21 @@ use crate::wire::requests::encode_response;
 
 /// Serves the stream of one proxied request. `api` belongs to the global engine.
 pub(in crate::api) async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8], mut stream: Stream) {
-    let (proxied, engine, permits) = match accept(api, from, sealed) {
+    let (mut proxied, engine, permits) = match accept(api, from, sealed) {
         Ok(accepted) => accepted,
         Err(outcome) => return drop(stream.sender.send(encode_response(&outcome)).await),
     };
-    let headers = &proxied.request.headers;
-    let previous = headers.iter().find(|(name, _)| name == PREVIOUS_MEMBER_HEADER);
-    if let Some((_, previous)) = previous
-        && !Box::pin(can_take_over(&engine, previous)).await
-    {
-        return drop(
-            stream
-                .sender
-                .send(encode_response(&RelayOutcome::NotServing))
-                .await,
-        );
+    let Ok(access) = take_dependencies::<BucketAccess>(&mut proxied.request.headers) else {
+        return;
+    };
+    let executor = Arc::clone(&engine.0.native.data.executor);
+    let readiness = match &access {
+        Some(access) => access.prepare(&executor).await,
+        None => Readiness::Ready,
+    };
+    if readiness == Readiness::Behind {
+        let rejection = encode_response(&RelayOutcome::NotServing);
+        return drop(stream.sender.send(rejection).await);
     }
     let accepted = encode_response(&RelayOutcome::Response(Bytes::new()));
     if stream.sender.send(accepted).await.is_err() {
@@ -58,21 +60,22 @@ pub(in crate::api) async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8]
     if proxied.is_s3_port {
         request.extensions_mut().insert(s3::S3Port);
     }
-    let is_switch = request.headers_mut().remove(CATCH_UP_HEADER).is_some();
+    if let Some(access) = &access {
+        request.extensions_mut().insert(access.clone());
+    }
     let checked = inbound::check_trust(api, from, &request, true);
     let responding = async {
         let response = match checked {
-            Ok(()) => {
-                if is_switch {
-                    Box::pin(catch_up(&engine)).await;
-                }
-                engine
-                    .execute(s3::gateway::route(request), Routed::Remotely)
-                    .await
-            }
+            Ok(()) => execute(engine, request).await,
             Err(problem) => problem.into_response(),
         };
-        respond(&outgoing, response).await
+        let update = match &access {
+            Some(access) if depends_on_objects(response.status()) => {
+                Some(Box::pin(access.finish(&executor, readiness)).await?)
+            }
+            _ => None,
+        };
+        respond(&outgoing, response, update).await
     };
     tokio::select! {
         biased;
@@ -80,6 +83,20 @@ pub(in crate::api) async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8]
         // The client has disconnected, or the link has failed.
         () = outgoing.closed() => {}
     }
+}
+
+async fn execute(engine: ApiService, mut request: Request<Body>) -> Response<Body> {
+    if request.headers_mut().remove(CATCH_UP_HEADER).is_some() {
+        Box::pin(catch_up(&engine)).await;
+    }
+    engine
+        .execute(s3::gateway::route(request), Routed::Remotely)
+        .await
+}
+
+/// Returns whether an S3 response can acknowledge a write or reveal the state of an object.
+fn depends_on_objects(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 200..=299 | 304 | 404 | 405 | 409 | 412 | 416)
 }
 
 /// Decrypts and admits a request. After an error, the proxy may use another node.
@@ -119,11 +136,19 @@ fn accept(
 }
 
 /// Sends a response. If its body fails, the missing end marker makes the proxy fail too.
-async fn respond(outgoing: &Outgoing, response: Response<Body>) -> Option<()> {
+async fn respond(
+    outgoing: &Outgoing,
+    response: Response<Body>,
+    update: Option<DependencyUpdate>,
+) -> Option<()> {
     let (parts, mut body) = response.into_parts();
+    let mut headers = encode_headers(&parts.headers);
+    if let Some(update) = update {
+        headers.push((DEPENDENCIES_HEADER.to_owned(), codec::encode(&update).into()));
+    }
     let head = ProxiedResponse {
         status: parts.status.as_u16(),
-        headers: encode_headers(&parts.headers),
+        headers,
         length: body.size_hint().exact(),
         is_open_ended: parts.extensions.get::<OpenEndedResponse>().is_some(),
     };

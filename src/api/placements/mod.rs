@@ -27,6 +27,8 @@ use tokio::time::{Instant, sleep};
 use crate::api::headers::ATOLL_PLACEMENT;
 use crate::api::problem::Problem;
 use crate::api::{ApiService, Apis, dispatch, s3};
+use crate::coordinator::proxied::member::BucketAccess;
+use crate::coordinator::proxied::record::Recorder;
 use crate::model::binding::{Binding, Location};
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
@@ -66,8 +68,8 @@ pub(super) struct Remote {
     pub(super) placement: PlacementName,
     regions: Vec<RegionId>,
     pub(super) transit: Transit,
-    /// The bucket of an S3 request.
-    pub(super) bucket: Option<Namespace>,
+    /// Set for an S3 request. The proxy adds the dependencies.
+    pub(super) access: Option<Box<BucketAccess>>,
 }
 
 /// Gives one engine's APIs access to the other engines.
@@ -76,6 +78,7 @@ pub(crate) struct EngineRouter {
     counters: Arc<NodeCounters>,
     latencies: selection::Latencies,
     last_members: switching::LastMembers,
+    recorder: Recorder,
     rejections: Arc<selection::Rejections>,
     /// The global engine's service. Weak, because that service owns the attached engines.
     global: OnceLock<BackReference<Apis>>,
@@ -88,6 +91,7 @@ impl EngineRouter {
             counters,
             latencies: selection::Latencies::default(),
             last_members: switching::LastMembers::default(),
+            recorder: Recorder::default(),
             rejections: Arc::default(),
             global: OnceLock::new(),
         }
@@ -207,7 +211,7 @@ impl EngineRouter {
             ));
         }
         Ok(Some(Remote {
-            bucket: None,
+            access: None,
             engine,
             placement: strictest.id.name,
             regions,

@@ -17,19 +17,21 @@ use crate::api::access::Caller;
 use crate::api::body::RequestBody;
 use crate::api::placements::channel::{self, Incoming, Outgoing, Permits, Side};
 use crate::api::placements::selection::PinKey;
-use crate::api::placements::switching::{CATCH_UP_HEADER, PREVIOUS_MEMBER_HEADER};
+use crate::api::placements::switching::{CATCH_UP_HEADER, DEPENDENCIES_HEADER, take_dependencies};
 use crate::api::placements::{EngineRouter, Remote, Routed};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::relay::{decode_headers, encode_headers};
 use crate::api::s3::S3Port;
 use crate::api::server::{CountedResponse, Encrypted, OpenEndedResponse};
 use crate::auth::relay::{RelayCipher, StreamCipher};
-use crate::coordinator::proxied_writes::{self, Access, ProxiedWrites, Served};
+use crate::coordinator::proxied::member::{BucketAccess, FAILOVER_ADVICE};
+use crate::coordinator::proxied::record::{Dependencies, DependencyUpdate, record_id};
 use crate::model::errors::RegionError;
 use crate::model::feature_level::FeatureLevel;
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Namespace, RegionId};
+use crate::model::ids::RegionId;
 use crate::model::limits;
+use crate::model::placement::PlacementName;
+use crate::model::record::RecordId;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::{Connection, Stream};
 use crate::topology::peer_node::PeerNode;
@@ -78,48 +80,13 @@ pub(in crate::api) async fn proxy(
     result
 }
 
-/// Classifies a request. `body` is empty if the body is streamed.
-fn access(parts: &Parts, body: &[u8]) -> Access {
-    if parts.method.is_safe() {
-        Access::Read
-    } else if has_conditional_header(parts) || is_conditional_bulk_delete(parts, body) {
-        Access::ConditionalWrite
-    } else {
-        Access::Write
-    }
-}
-
-fn has_conditional_header(parts: &Parts) -> bool {
-    let source = parts
-        .headers
-        .get("x-amz-copy-source")
-        .and_then(|value| value.to_str().ok());
-    let source = source.map(|source| format!("/{}", source.replace("%2F", "/")));
-    let is_self_copy = source.is_some_and(|source| source.ends_with(parts.uri.path()));
-    parts.headers.keys().any(|name| {
-        let name = name.as_str();
-        matches!(name, "if-match" | "if-none-match" | "if-unmodified-since")
-            || name.starts_with("x-amz-if-match-")
-            || (is_self_copy && name.starts_with("x-amz-copy-source-if-"))
-    })
-}
-
-fn is_conditional_bulk_delete(parts: &Parts, body: &[u8]) -> bool {
-    let mut parameters = parts.uri.query().unwrap_or_default().split('&');
-    parameters.any(|parameter| matches!(parameter, "delete" | "delete="))
-        && ["<ETag>", "<Size>", "<LastModifiedTime>"]
-            .into_iter()
-            .any(|tag| String::from_utf8_lossy(body).contains(tag))
-}
-
 /// An admitted request that is being proxied.
 struct Exchange<'a> {
     api: &'a NativeApi,
     proxied: ProxiedRequest,
-    access: Access,
-    bucket: Option<Namespace>,
-    /// The writes that this region had proxied to the bucket before the request.
-    earlier_writes: ProxiedWrites,
+    is_write: bool,
+    /// For an S3 request, the record of the bucket's dependencies and their value before the request.
+    tracked: Option<(RecordId, Dependencies)>,
     permits: Arc<Permits>,
 }
 
@@ -153,7 +120,6 @@ impl<'a> Exchange<'a> {
                     .await?
             }
         };
-        let access = access(parts, &body);
         let request = RelayedRequest {
             method: parts.method.to_string(),
             uri: parts.uri.to_string(),
@@ -173,9 +139,8 @@ impl<'a> Exchange<'a> {
                 length,
                 stream_key: None,
             },
-            access,
-            bucket: remote.bucket.clone(),
-            earlier_writes: ProxiedWrites::default(),
+            is_write: !parts.method.is_safe(),
+            tracked: None,
             permits: Arc::new(Permits {
                 admission,
                 _queues: queues,
@@ -183,63 +148,74 @@ impl<'a> Exchange<'a> {
         })
     }
 
-    /// Returns the bucket of an S3 request, if the feature level supports barriers.
-    fn ordered_bucket(&self) -> Option<&Namespace> {
-        let level = self.api.data.relay.router.peers.levels.active();
-        self.bucket.as_ref().filter(|_| level >= FeatureLevel::V3)
-    }
-
-    /// Loads the bucket's earlier writes, and returns the members in order of preference.
+    /// Adds the bucket's dependencies to an S3 request, and returns the members in order of preference.
     async fn select_members(&mut self, remote: &Remote) -> Result<Vec<RegionId>, RegionError> {
         let api = self.api;
-        if let Some(bucket) = self.ordered_bucket() {
-            let loaded = proxied_writes::load(&api.cluster.iam, bucket).await;
-            self.earlier_writes = loaded.map_err(|error| {
-                RegionError::unavailable(format!(
-                    "this region cannot select a member of the placement ({error}): nothing was \
-                     changed; try again, or use a member region"
-                ))
-            })?;
-        }
-        let preferred = self.earlier_writes.preferred_member(api.data.clock.now());
         let mut members = api.engines.rank(remote);
-        members.sort_by_key(|member| Some(*member) != preferred);
+        let has_barriers = api.data.relay.router.peers.levels.active() >= FeatureLevel::V3;
+        let access = remote.access.as_deref().filter(|_| has_barriers);
+        let Some((placement, access)) = remote.engine.zip(access) else {
+            return Ok(members);
+        };
+        let id = record_id(placement, &access.bucket, api.data.identity.region);
+        let loaded = Dependencies::load(&api.cluster.iam, &id).await;
+        let dependencies = loaded.map_err(|error| {
+            RegionError::unavailable(format!(
+                "this region cannot select a member of the placement ({error}): nothing was \
+                 changed; try again, or use a member region"
+            ))
+        })?;
+        if dependencies.is_ordered {
+            members.sort_by_key(|member| Some(*member) != dependencies.holder);
+        }
+        let access = BucketAccess {
+            dependencies,
+            ..access.clone()
+        };
+        let headers = &mut self.proxied.request.headers;
+        headers.push((DEPENDENCIES_HEADER.to_owned(), codec::encode(&access).into()));
+        self.tracked = Some((id, access.dependencies));
         Ok(members)
     }
 
-    /// Sets the header that makes `member` catch up with the members that served earlier requests.
-    fn set_switch_header(&mut self, member: RegionId, now: WallTime) {
-        let earlier = &self.earlier_writes;
-        let switch = self
-            .bucket
-            .as_ref()
-            .and_then(|bucket| earlier.switch_to(member, bucket, now));
-        // The writes that precede a bucket's first conditional write are not recorded.
-        let is_first_release = self.bucket.is_some()
-            && self.access == Access::ConditionalWrite
-            && *earlier == ProxiedWrites::default();
+    /// Sets the header that makes `member` catch up if another member served the preceding request.
+    fn set_switch_header(&mut self, member: RegionId) {
         let headers = &mut self.proxied.request.headers;
-        headers.retain(|(name, _)| name != CATCH_UP_HEADER && name != PREVIOUS_MEMBER_HEADER);
-        if let Some(switch) = switch {
-            let value = serde_json::to_string(&switch).expect("names and numbers are valid JSON");
-            headers.push((PREVIOUS_MEMBER_HEADER.to_owned(), value.into()));
-        } else if is_first_release || self.api.engines.last_members.get(self.proxied.engine) != Some(member) {
+        headers.retain(|(name, _)| name != CATCH_UP_HEADER);
+        if self.api.engines.last_members.get(self.proxied.engine) != Some(member) {
             headers.push((CATCH_UP_HEADER.to_owned(), "true".into()));
         }
     }
 
-    /// Records for all nodes of this region that `member` has executed the request.
-    async fn record(&self, member: RegionId, sent_at: WallTime) -> Result<(), Failure> {
-        let Some(bucket) = self.ordered_bucket() else {
+    /// Reports to the health monitor that the members may have rejected the request because of its
+    /// dependencies. Returns the remedy, or `None` if the request has no dependencies.
+    fn report_blocked_failover(&self, placement: PlacementName) -> Option<String> {
+        let (_, dependencies) = self.tracked.as_ref()?;
+        let checker = &self.api.cluster.inspector.status.checker;
+        for (_, change) in dependencies.frontier.iter() {
+            checker
+                .monitor
+                .on_failover_blocked(placement, change.replica.region, checker.clock.tick());
+        }
+        (!dependencies.frontier.is_empty()).then(|| format!(". {FAILOVER_ADVICE}"))
+    }
+
+    /// Records the dependencies of a response for all nodes of this region.
+    async fn record(&self, member: RegionId, head: &mut ProxiedResponse) -> Result<(), Failure> {
+        let update = take_dependencies::<DependencyUpdate>(&mut head.headers);
+        let update = update.map_err(|_| Failure::Interrupted)?.unwrap_or_default();
+        let Some((id, earlier)) = &self.tracked else {
             return Ok(());
         };
-        let served = Served {
-            member,
-            access: self.access,
-            sent_at,
-            earlier: &self.earlier_writes,
-        };
-        let recorded = proxied_writes::record(&self.api.cluster.iam, bucket, &served).await;
+        if !update.is_needed_after(earlier) {
+            return Ok(());
+        }
+        let recorded = self
+            .api
+            .engines
+            .recorder
+            .record(&self.api.cluster.iam, id, &update)
+            .await;
         recorded.map_err(|error| {
             Failure::Final(Problem::from(RegionError::Unavailable {
                 reason: format!(
@@ -247,7 +223,7 @@ impl<'a> Exchange<'a> {
                      read the data to check, or use {member}",
                     error.describe_as_step()
                 ),
-                outcome_unknown: self.access != Access::Read,
+                outcome_unknown: self.is_write,
             }))
         })
     }
@@ -274,7 +250,7 @@ impl<'a> Exchange<'a> {
             connections.retain(|connection| connection.peer().region == earlier.unwrap_or(best));
         }
         let mut cause = "the links are down or paused";
-        for connection in connections {
+        for connection in &connections {
             let result = self.attempt(connection.as_ref(), body).await;
             let is_rejected = matches!(result, Err(Failure::NotExecuted(_)));
             api.engines
@@ -284,7 +260,7 @@ impl<'a> Exchange<'a> {
                 Ok(response) => return Ok(response),
                 Err(Failure::Final(problem)) => return Err(problem),
                 Err(Failure::NotExecuted(cause)) => cause,
-                Err(Failure::Interrupted) if self.access != Access::Read => {
+                Err(Failure::Interrupted) if self.is_write => {
                     return Err(unknown_outcome("the request", connection.peer().region));
                 }
                 Err(Failure::Interrupted) if self.proxied.is_streamed => break,
@@ -297,19 +273,16 @@ impl<'a> Exchange<'a> {
                 region,
             ));
         }
-        let checker = &api.cluster.inspector.status.checker;
-        for member in self.earlier_writes.members() {
-            checker
-                .monitor
-                .on_failover_blocked(placement, member, checker.clock.tick());
-        }
+        let advice = connections
+            .first()
+            .and_then(|_| self.report_blocked_failover(placement));
         let regions: Vec<_> = remote.regions.iter().map(RegionId::as_str).collect();
         Err(Problem::from(RegionError::unavailable(format!(
             "placement {placement} cannot be reached from {} because {cause}: nothing was changed; \
              try again, or send the request to {}{}",
             api.data.identity.region,
             regions.join(" or "),
-            self.earlier_writes.failover_advice()
+            advice.unwrap_or_default()
         ))))
     }
 
@@ -319,8 +292,7 @@ impl<'a> Exchange<'a> {
         body: &mut RequestBody,
     ) -> Result<Response<Body>, Failure> {
         let member = connection.peer().region;
-        let sent_at = self.api.data.clock.now();
-        self.set_switch_header(member, sent_at);
+        self.set_switch_header(member);
         let stream = timeout(ACCEPT_TIMEOUT, self.send_head(connection)).await;
         let stream = stream.map_err(|_| Failure::Interrupted)??;
         let (cipher, permits) = (
@@ -333,17 +305,10 @@ impl<'a> Exchange<'a> {
             head = incoming.response() => head,
             Err(problem) = upload(&outgoing, body), if self.proxied.is_streamed => return Err(Failure::Final(problem)),
         };
-        if head.is_some() {
-            self.api.engines.last_members.set(self.proxied.engine, member);
-        }
-        if head
-            .as_ref()
-            .is_some_and(|head| matches!(head.status, 200..=299 | 412))
-        {
-            Box::pin(self.record(member, sent_at)).await?;
-        }
-        head.and_then(|head| self.response(head, incoming))
-            .ok_or(Failure::Interrupted)
+        let mut head = head.ok_or(Failure::Interrupted)?;
+        self.api.engines.last_members.set(self.proxied.engine, member);
+        Box::pin(self.record(member, &mut head)).await?;
+        self.response(head, incoming).ok_or(Failure::Interrupted)
     }
 
     /// Returns the stream on which the member has accepted the request.
@@ -427,32 +392,4 @@ fn unknown_outcome(subject: &str, region: RegionId) -> Problem {
         ),
         outcome_unknown: true,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn conditions_on_the_target_make_a_write_conditional() {
-        for (uri, name, body, is_conditional) in [
-            ("/b/k", "x-amz-if-match-size", "", true),
-            ("/b/source", "x-amz-copy-source-if-match", "", true),
-            ("/b/k", "x-amz-copy-source-if-match", "", false),
-            ("/b?delete", "accept", "<ETag>1</ETag>", true),
-            ("/b?delete", "accept", "<Key>k</Key>", false),
-            ("/b/k?uploadId=1", "accept", "<ETag>1</ETag>", false),
-        ] {
-            let request = axum::http::Request::post(uri)
-                .header(name, "1")
-                .header("x-amz-copy-source", "b/source");
-            let (parts, ()) = request.body(()).unwrap().into_parts();
-            let found = access(&parts, body.as_bytes());
-            assert_eq!(
-                found == Access::ConditionalWrite,
-                is_conditional,
-                "{uri} {name} {body}"
-            );
-        }
-    }
 }

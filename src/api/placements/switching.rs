@@ -5,25 +5,31 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 
 use crate::api::ApiService;
-use crate::coordinator::proxied_writes::MemberSwitch;
 use crate::coordinator::retries::Retry;
 use crate::model::binding::Location;
 use crate::model::ids::RegionId;
+use crate::wire::codec::{self, DecodeError};
+use crate::wire::relay::RelayedHeaders;
 
 /// Internal header that makes a member run [`catch_up`] before a proxied request.
 pub(super) const CATCH_UP_HEADER: &str = "atoll-catch-up";
 
-/// Internal header with a [`MemberSwitch`] in JSON.
-pub(super) const PREVIOUS_MEMBER_HEADER: &str = "atoll-previous-member";
+/// Internal header with an encoded `BucketAccess` in a request, or a `DependencyUpdate` in a
+/// response. The name is invalid in HTTP, so neither a client nor an object can supply the header.
+pub(super) const DEPENDENCIES_HEADER: &str = ":dependencies";
 
-/// Returns whether a placement engine meets the condition in a [`PREVIOUS_MEMBER_HEADER`].
-pub(super) async fn can_take_over(engine: &ApiService, header: &[u8]) -> bool {
-    let Ok(switch) = serde_json::from_slice::<MemberSwitch>(header) else {
-        return false;
+/// Removes and decodes the [`DEPENDENCIES_HEADER`].
+pub(super) fn take_dependencies<T: DeserializeOwned>(
+    headers: &mut RelayedHeaders,
+) -> Result<Option<T>, DecodeError> {
+    let Some(index) = headers.iter().position(|(name, _)| name == DEPENDENCIES_HEADER) else {
+        return Ok(None);
     };
-    switch.prepare(&engine.0.native.data.executor).await
+    let (_, value) = headers.remove(index);
+    codec::decode("the dependencies of a proxied request", &value).map(Some)
 }
 
 /// The member that last responded to a request that this node proxied, for each engine.

@@ -31,6 +31,7 @@ use crate::api::s3::{bucket_in_host, guard};
 use crate::api::server::Encrypted;
 use crate::auth::temporary::TemporaryKey;
 use crate::catalog::authorizer::PolicyBudget;
+use crate::coordinator::proxied::member::{BucketAccess, prepare_conditional_write};
 use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
 use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
@@ -357,6 +358,13 @@ impl Call {
         request: Request,
     ) -> Result<QueryResult, RegionError> {
         let request = self.on_behalf(context, request)?;
+        if self.api.scope.placement.is_some()
+            && matches!(&request.action, Action::Write(transaction) if transaction.is_conditional())
+        {
+            let executor = &self.api.objects.records.executor;
+            let proxied = self.head.extensions.get::<BucketAccess>();
+            Box::pin(prepare_conditional_write(executor, &request.namespace, proxied)).await?;
+        }
         self.prepare_retry(&request).await?;
         // Boxed because this large future would be embedded in the future of every operation.
         Box::pin(self.api.objects.execute(request, &self.authorized().admission)).await

@@ -22,9 +22,11 @@ use crate::api::s3::audit::Trail;
 use crate::api::s3::call::Call;
 use crate::api::s3::headers::copy_source;
 use crate::api::s3::{errors, gateway, guard, service_builder};
+use crate::coordinator::proxied::member::BucketAccess;
+use crate::coordinator::proxied::record::Dependencies;
 use crate::model::binding::Location;
 use crate::model::errors::RegionError;
-use crate::model::ids::Namespace;
+use crate::model::ids::{Key, Namespace};
 use crate::model::placement::Transit;
 
 /// Returns the response to a request, or `None` if the current engine must execute the request.
@@ -61,9 +63,15 @@ pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>
     if remote.transit == Transit::Redirect {
         return Ok(Some(redirect(call, &remote, bucket)));
     }
-    remote.bucket = Namespace::new(caller.grant.tenant, bucket)
-        .ok()
-        .map(|own| call.resolve_bucket(own, bucket));
+    remote.access = Namespace::new(caller.grant.tenant, bucket).ok().map(|own| {
+        Box::new(BucketAccess {
+            bucket: call.resolve_bucket(own, bucket),
+            key: Key::new(&key).ok(),
+            is_write: !call.head.method.is_safe(),
+            level: call.level(),
+            dependencies: Dependencies::default(),
+        })
+    });
     let head = gateway::original(&call.head);
     let mut body = RequestBody::new(call.body.detach(), call.api.settings.body_timeout);
     let result = placements::proxy(&call.api.engines, &remote, (&caller, None), &head, &mut body).await;

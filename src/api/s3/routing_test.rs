@@ -2,12 +2,16 @@
 
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::join_all;
+
 use crate::api::placements::routing_test::{Fixture, unreadable_body};
-use crate::api::s3::client_test::{UNSIGNED, assert_s3_error, presigned, send, send_signed, texts};
+use crate::api::s3::client_test::{UNSIGNED, assert_s3_error, form, presigned, send, send_signed, texts};
 use crate::api::s3::signatures_test::signed_form;
 use crate::api::s3::sts_test::TestCredentials;
 use crate::api::test_client::{Headers, exchange};
-use crate::node::test_cluster::until;
+use crate::catalog::iam_values;
+use crate::coordinator::proxied::PREFIX;
+use crate::node::test_cluster::{ClusterNode, until};
 
 fn located_in(placement: &str) -> String {
     format!(
@@ -198,48 +202,162 @@ async fn copies_run_on_a_node_that_hosts_both_buckets() {
     fixture.finish().await;
 }
 
-/// A restarted proxy has no state in memory, like another node behind a load balancer.
+const IF_ABSENT: Headers<'static> = &[("if-none-match", "*")];
+const EVENTUAL: Headers<'static> = &[("atoll-consistency", "eventual")];
+
+/// Creates a placed bucket whose object `file` is "old" in both members.
+async fn create_with_file(fixture: &Fixture, home: &ClusterNode, bucket: &str) {
+    home.s3(&format!("PUT /{bucket}"), &[], &located_in("eu"))
+        .await
+        .expect(200);
+    home.s3(&format!("PUT /{bucket}/file"), &[], "old")
+        .await
+        .expect(200);
+    for member in ["de-1", "fr-1"] {
+        wait_for_object(
+            fixture.cluster.node(member),
+            &format!("GET /{bucket}/file"),
+            "old",
+        )
+        .await;
+    }
+}
+
+async fn wait_for_object(node: &ClusterNode, target: &str, value: &str) {
+    until(async || node.s3(target, EVENTUAL, "").await.body == value).await;
+}
+
+/// Leaves `fr` as the only member that `us` can reach.
+async fn switch_to_fr(us: &ClusterNode) {
+    us.set_partitioned("fr", false).await;
+    us.set_partitioned("de", true).await;
+    us.api("GET /v1/data/shop/registers/a", &[], "").await.expect(404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failover_waits_only_for_missing_dependencies_of_conditional_writes() {
+    let fixture = Fixture::start(&[], "").await;
+    let [de, fr, us] = ["de-1", "fr-1", "us-1"].map(|name| fixture.cluster.node(name));
+    let blocked = ["read", "miss", "list", "form", "bulk"];
+    for bucket in blocked.into_iter().chain(["replicated"]) {
+        create_with_file(&fixture, de, bucket).await;
+    }
+    create_with_file(&fixture, fr, "plain").await;
+    us.set_partitioned("fr", true).await;
+    us.s3("PUT /replicated/file", &[], "new").await.expect(200);
+    us.s3("PUT /replicated/lock", IF_ABSENT, "us").await.expect(200);
+    wait_for_object(fr, "GET /replicated/lock", "us").await;
+    fr.set_partitioned("de", true).await;
+
+    for bucket in blocked {
+        de.s3(&format!("PUT /{bucket}/file"), &[], "new")
+            .await
+            .expect(200);
+    }
+    for bucket in ["read", "miss", "list"] {
+        de.s3(&format!("PUT /{bucket}/lock"), IF_ABSENT, "")
+            .await
+            .expect(200);
+    }
+    de.s3("DELETE /miss/lock", &[], "").await.expect(204);
+    de.s3("PUT /bulk/lock", &[], "").await.expect(200);
+    let upload = form(&[("key", "lock"), IF_ABSENT[0]], "us");
+    let multipart = [("content-type", "multipart/form-data; boundary=x")];
+    let deletion = "<Delete><Object><Key>lock</Key><Size>0</Size></Object></Delete>";
+    let requests: [(&str, Headers<'_>, &str, u16); 6] = [
+        ("GET /read/lock", &[], "", 200),
+        ("GET /miss/lock", &[], "", 404),
+        ("GET /list", &[], "", 200),
+        ("POST /form", &multipart, &upload, 204),
+        ("POST /bulk?delete", &[("expect", "100-continue")], deletion, 200),
+        ("PUT /plain/file", &[], "new", 200),
+    ];
+    for (target, headers, body, status) in requests {
+        us.s3(target, headers, body).await.expect(status);
+    }
+
+    switch_to_fr(us).await;
+    let reads = blocked.map(|bucket| format!("GET /{bucket}/file"));
+    for response in join_all(reads.iter().map(|target| send(us, target, &[], ""))).await {
+        response.expect(503);
+    }
+    assert_eq!(send(us, "GET /replicated/file", &[], "").await.body, "new");
+    assert_eq!(send(us, "GET /read/file", EVENTUAL, "").await.body, "old");
+    let first_release = send(us, "PUT /plain/commit", IF_ABSENT, "").await.expect(503);
+    assert!(
+        texts(&first_release, "Message")[0].contains("missing earlier writes"),
+        "{first_release:?}"
+    );
+    assert_eq!(send(us, "GET /plain/file", &[], "").await.body, "old");
+
+    fr.set_partitioned("de", false).await;
+    for target in &reads {
+        assert_eq!(us.s3(target, &[], "").await.body, "new");
+    }
+    fixture.finish().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: scripts/test --full ignored"]
-async fn lock_holder_fails_over_only_to_a_member_with_its_writes() {
+async fn restored_proxy_blocks_failover_until_the_lost_member_is_removed() {
     let mut fixture = Fixture::start(&[], "").await;
-    fixture.cluster[0]
-        .s3("PUT /state", &[], &located_in("eu"))
-        .await
-        .expect(200);
-    let us = fixture.us();
+    let [de, fr, us] = ["de-1", "fr-1", "us-1"].map(|name| fixture.cluster.node(name));
+    create_with_file(&fixture, de, "state").await;
+    let image = us.disk.snapshot();
     us.set_partitioned("fr", true).await;
-    us.s3("PUT /state/file", &[], "old").await.expect(200);
-    us.s3("PUT /state/lock", &[("if-none-match", "*")], "")
-        .await
-        .expect(200);
-    let fr = fixture.cluster.node("fr-1");
-    fr.s3("GET /state/lock", &[], "").await.expect(200);
+    us.s3("PUT /state/lock", IF_ABSENT, "us").await.expect(200);
+    wait_for_object(fr, "GET /state/lock", "us").await;
     fr.set_partitioned("de", true).await;
     us.s3("PUT /state/file", &[], "new").await.expect(200);
     us.set_partitioned("fr", false).await;
+    fixture.cluster.converge().await;
 
+    fixture.cluster.stop_node("de-1").await;
     fixture.cluster.stop_node("us-1").await;
+    fixture.cluster.replace_disk("us-1", image);
     fixture.cluster.start_nodes(&["us-1"]).await;
     let us = fixture.us();
-    us.set_partitioned("de", true).await;
-    us.api("GET /v1/data/shop/registers/a", &[], "").await.expect(404);
-    send(us, "GET /state/file", &[], "").await.expect(503);
     until(async || {
+        send(us, "GET /state/file", &[], "").await.expect(503);
         let probe = us.request("GET /health/region?partial=503", &[], "").await;
         probe.status == 503 && probe.json()["reasons"].to_string().contains("cannot fail over")
     })
     .await;
 
-    // Once `fr` has been up to date, it no longer needs `de`. The record is up to a second ahead.
-    let fr = fixture.cluster.node("fr-1");
-    fr.set_partitioned("de", false).await;
-    tokio::time::sleep(Duration::from_millis(2500)).await;
-    let fresh = [("atoll-max-staleness-ms", "1000")];
-    fr.api("GET /v1/data/shop/registers", &fresh, "")
-        .await
-        .expect(200);
-    fr.set_partitioned("de", true).await;
-    assert!(us.s3("GET /state/file", &[], "").await.expect(200).body == "new");
+    let removal = "DELETE /v1/cluster/placements/eu/regions/de?force=true";
+    us.write(removal, "").await;
+    assert_eq!(us.s3("GET /state/file", &[], "").await.body, "old");
+    until(async || iam_values::count(us.disk.store.as_ref(), PREFIX).unwrap() == 0).await;
+    fixture.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn lock_holders_writes_reach_two_members_and_leave_no_records() {
+    let fixture = Fixture::start(&[], "[replication]\nbatch_delay_ms = 500\n").await;
+    let [de, fr, us] = ["de-1", "fr-1", "us-1"].map(|name| fixture.cluster.node(name));
+    create_with_file(&fixture, de, "state").await;
+    us.set_partitioned("fr", true).await;
+    us.s3("PUT /state/lock", IF_ABSENT, "").await.expect(200);
+    // The wait for the second member has a timeout, so a slow machine may need several rounds.
+    until(async || {
+        let mut is_replicated = true;
+        for value in ["1", "2", "3", "4"] {
+            us.s3("PUT /state/file", &[], value).await.expect(200);
+            is_replicated &= fr.s3("GET /state/file", EVENTUAL, "").await.body == value;
+        }
+        is_replicated
+    })
+    .await;
+
+    us.set_partitioned("fr", false).await;
+    let placed = de.disk.placement("eu").unwrap();
+    assert_eq!(iam_values::count(placed.store.as_ref(), PREFIX).unwrap(), 1);
+    for target in ["DELETE /state/file", "DELETE /state/lock", "DELETE /state"] {
+        us.s3(target, &[], "").await.expect(204);
+    }
+    for disk in [&us.disk, &placed] {
+        until(async || iam_values::count(disk.store.as_ref(), PREFIX).unwrap() == 0).await;
+    }
     fixture.finish().await;
 }

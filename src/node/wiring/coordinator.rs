@@ -251,8 +251,14 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         None => (merge_handlers, kms_keys, access_keys, audit_heads),
     };
     let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor);
+    let global_iam = Arc::clone(
+        node.parent
+            .as_ref()
+            .map_or(&iam, |parent| &parent.coordinator.iam),
+    );
     let dropped_data = component!(DroppedData:
-        node.{database, local_replica, peers, groups, partitions, namespaces, quotas}, handles, admitter, executor);
+        node.{database, local_replica, peers, groups, partitions, namespaces, quotas},
+        handles, admitter, executor, iam, global_iam);
     let local_chunks = component!(LocalChunks:
         node.{identity, clock, database, chunks, peers, groups, partitions, admissions, quotas, violations}, packs);
     let chunk_replicator = component!(ChunkReplicator:

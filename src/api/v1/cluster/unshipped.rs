@@ -15,7 +15,7 @@ use crate::api::problem::{HttpResult, Problem};
 use crate::api::state::ClusterApi;
 use crate::api::{path, responses};
 use crate::catalog::namespaces::NamespaceCatalog;
-use crate::coordinator::proxied_writes;
+use crate::coordinator::proxied;
 use crate::model::change::{Change, Commit, Content, Delta};
 use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
@@ -116,7 +116,7 @@ fn writes(commit: &Commit, namespaces: &NamespaceCatalog) -> impl Iterator<Item 
 fn write(Change { record, delta }: &Change, version: Version) -> Option<Map<String, Value>> {
     let (change, fields) = match record.namespace == Namespace::iam() {
         true if record.key.as_str().starts_with(audit_head::PREFIX) => return None,
-        true if record.key.as_str().starts_with(proxied_writes::PREFIX) => return None,
+        true if record.key.as_str().starts_with(proxied::PREFIX) => return None,
         // The operator needs to know that an access key changed, but not its stored form.
         true => ("update", json!({})),
         false if agreement::is_vote(&record.namespace, &record.key) => return None,

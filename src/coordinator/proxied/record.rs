@@ -1,0 +1,204 @@
+//! The record through which the nodes of an outside region share a bucket's dependencies.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::coordinator::execution::POLL_INTERVAL;
+use crate::coordinator::iam::IamRecords;
+use crate::coordinator::proxied::PREFIX;
+use crate::model::errors::RegionError;
+use crate::model::frontier::Frontier;
+use crate::model::ids::{Key, Namespace, RegionId};
+use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::placement::PlacementName;
+use crate::model::record::{RecordId, RecordType};
+use crate::model::rows::RegisterRow;
+use crate::wire::codec;
+
+const FORMAT: u8 = 1;
+/// Maximum wait for the records that a restored disk has lost. Covers the rollback check at startup.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Changes that a region's clients have written or read, and that some member may be missing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Dependencies {
+    pub(crate) frontier: Frontier,
+    /// The member that reported the latest changes.
+    pub(crate) holder: Option<RegionId>,
+    /// Whether the bucket is ordered. The next member may not have received the marker yet.
+    pub(crate) is_ordered: bool,
+}
+
+impl Dependencies {
+    /// Reads the dependencies that any node of this region has recorded.
+    pub(crate) async fn load(iam: &IamRecords, id: &RecordId) -> Result<Self, RegionError> {
+        let local_replica = &iam.executor.guarantees.local_replica;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        while local_replica.is_missing_local_changes(SYSTEM_PARTITION) {
+            if Instant::now() >= deadline {
+                return Err(RegionError::unavailable("recovering from a disk rollback"));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Self::decode(&iam.read(id.clone()).await?)
+    }
+
+    /// Decodes a record, and merges the siblings that concurrent updates have left.
+    pub(super) fn decode(row: &RegisterRow) -> Result<Self, RegionError> {
+        let mut merged = Self::default();
+        for content in row
+            .versions()
+            .iter()
+            .filter_map(|version| version.content.as_ref())
+        {
+            let sibling: Self = codec::decode_versioned("a proxy's dependencies", FORMAT, &content.payload)?;
+            merged.merge(&sibling);
+        }
+        Ok(merged)
+    }
+
+    fn merge(&mut self, newer: &Self) {
+        self.frontier.merge(&newer.frontier);
+        self.holder = newer.holder.or(self.holder);
+        self.is_ordered |= newer.is_ordered;
+    }
+
+    /// Returns whether every member that satisfies these dependencies also satisfies `other`.
+    fn implies(&self, other: &Self) -> bool {
+        let is_as_strict = self.is_ordered || !other.is_ordered;
+        other.frontier.is_empty() || (is_as_strict && other.frontier.beyond(&self.frontier).is_empty())
+    }
+}
+
+/// A member's update to the dependencies that it received with a request.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DependencyUpdate {
+    pub(super) added: Dependencies,
+    /// Changes that no member has to wait for anymore.
+    pub(super) removed: Frontier,
+    /// Whether `removed` includes lost changes, which delay every request until they are removed.
+    pub(super) has_lost_changes: bool,
+}
+
+impl DependencyUpdate {
+    /// Returns whether the update must be stored although `recorded` has been stored before.
+    pub(crate) fn is_needed_after(&self, recorded: &Dependencies) -> bool {
+        self.has_lost_changes || !recorded.implies(&self.added)
+    }
+}
+
+/// Returns the common key prefix of all regions' records for a bucket.
+pub(super) fn bucket_prefix(placement: PlacementName, bucket: &Namespace) -> String {
+    format!("{PREFIX}{placement}/{bucket}")
+}
+
+/// Returns the ID of the record in which `region` stores its dependencies in a bucket.
+pub(crate) fn record_id(placement: PlacementName, bucket: &Namespace, region: RegionId) -> RecordId {
+    let key = format!("{}/{region}", bucket_prefix(placement, bucket));
+    let key = Key::new(&key).expect("short names form valid record keys");
+    RecordId::new(Namespace::iam(), RecordType::Register, key)
+}
+
+/// The concurrent updates of one record on this node, which share commits.
+#[derive(Default)]
+struct Batch {
+    pending: Mutex<Dependencies>,
+    /// The value of the last commit. Locked during a commit, so a node adds at most one sibling.
+    committed: tokio::sync::Mutex<Dependencies>,
+}
+
+/// Stores dependency updates with group commit.
+#[derive(Default)]
+pub(crate) struct Recorder(Mutex<BTreeMap<Key, Weak<Batch>>>);
+
+impl Recorder {
+    /// Durably applies an update. Must succeed before the client receives the response.
+    pub(crate) async fn record(
+        &self,
+        iam: &IamRecords,
+        id: &RecordId,
+        update: &DependencyUpdate,
+    ) -> Result<(), RegionError> {
+        let batch = self.batch(&id.key);
+        batch.pending.lock().merge(&update.added);
+        let mut committed = batch.committed.lock().await;
+        if !update.is_needed_after(&committed) {
+            return Ok(());
+        }
+        let row = iam.read(id.clone()).await?;
+        let mut value = Dependencies::decode(&row)?;
+        value.frontier = value.frontier.beyond(&update.removed);
+        // A failed or canceled commit may have taken this update from the pending updates.
+        value.merge(&update.added);
+        let pending = std::mem::take(&mut *batch.pending.lock());
+        value.merge(&pending);
+        let payload = Bytes::from(codec::encode_versioned(FORMAT, &value));
+        iam.replace(id.clone(), Some(payload), &row).await?;
+        *committed = value;
+        Ok(())
+    }
+
+    fn batch(&self, key: &Key) -> Arc<Batch> {
+        let mut batches = self.0.lock();
+        if let Some(batch) = batches.get(key).and_then(Weak::upgrade) {
+            return batch;
+        }
+        batches.retain(|_, batch| batch.strong_count() > 0);
+        let batch = Arc::new(Batch::default());
+        batches.insert(key.clone(), Arc::downgrade(&batch));
+        batch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+
+    use super::*;
+    use crate::model::ids::PartitionId;
+    use crate::model::samples_test::vector;
+    use crate::node::test_cluster::TestCluster;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn concurrent_updates_from_several_nodes_are_merged() {
+        let cluster = Box::pin(TestCluster::single_node().start()).await;
+        let iam = &cluster[0].coordinator().iam;
+        let bucket: Namespace = "state".parse().unwrap();
+        let id = record_id("eu".parse().unwrap(), &bucket, "us".parse().unwrap());
+        let nodes = [Recorder::default(), Recorder::default()];
+        let mut updates = Vec::new();
+        for partition in 0..100 {
+            let mut update = DependencyUpdate::default();
+            update
+                .added
+                .frontier
+                .insert_vector(PartitionId(partition), &vector(&[("de", 1)]));
+            updates.push(update);
+        }
+        let mut writes = Vec::new();
+        for (update, node) in updates.iter().zip(nodes.iter().cycle()) {
+            writes.push(node.record(iam, &id, update));
+        }
+        assert!(join_all(writes).await.iter().all(Result::is_ok));
+        let stored = Dependencies::load(iam, &id).await.unwrap();
+        assert_eq!(stored.frontier.iter().count(), 100);
+
+        let mut update = DependencyUpdate {
+            removed: stored.frontier,
+            ..DependencyUpdate::default()
+        };
+        update
+            .added
+            .frontier
+            .insert_vector(PartitionId(0), &vector(&[("de", 2)]));
+        nodes[0].record(iam, &id, &update).await.unwrap();
+        assert_eq!(Dependencies::load(iam, &id).await.unwrap(), update.added);
+        cluster.stop().await;
+    }
+}

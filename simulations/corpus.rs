@@ -179,6 +179,7 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
             read_at_old_leaders(&mut mix);
             mix.churn = only(ChurnKind::Replace);
         }
+        Mutation::ConfirmChunksWithRow => upload_across_slow_links(&mut mix),
         Mutation::ForgetReferences | Mutation::RespondBeforeChunkSync | Mutation::ForgetPins => {
             upload_continuously(&mut mix);
         }
@@ -367,6 +368,13 @@ fn upload_continuously(mix: &mut Mix) {
         sync: Duration::from_millis(100),
     };
     mix.faults = Faults::default();
+}
+
+/// Makes object data arrive long after its rows are acknowledged.
+fn upload_across_slow_links(mix: &mut Mix) {
+    upload_continuously(mix);
+    mix.regions = 2;
+    mix.delay_ms = (150, 200);
 }
 
 /// Runs `mix` and returns the comma-separated names of the checkers that report violations.

@@ -21,6 +21,7 @@ mod departures;
 mod dice;
 mod evidence;
 mod expiry;
+mod exposure;
 mod feeds;
 mod finals;
 mod flags;

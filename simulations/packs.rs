@@ -283,6 +283,7 @@ fn run_checked(mix: &Mix, world: &mut World, chaos: &mut Chaos, uploads: &Upload
     }
     wait_for(world, chaos, &mut monitors, check_settled)?;
     uploads.verify(mix, world)?;
+    crate::exposure::check_drained(world);
     if let [first, _] = world.regions()[..] {
         // The other region has every object, so this region must recover from losing all its packs.
         for site in world.sites_of(first) {

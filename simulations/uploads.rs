@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 
 use crate::dice::Dice;
 use crate::evidence::Moment;
+use crate::exposure;
 use crate::mix::Mix;
 use crate::run::{RESPONSE_TIMEOUT, configure_in, run_client_task, wait_until};
 use crate::world::recorder::Recorder;
@@ -121,7 +122,13 @@ impl Uploader {
                 true => objects.swap_remove(index),
                 false => self.new_object(),
             };
-            self.write(&mut object).await;
+            // An older object is more likely to be reported as replicated.
+            if self.regions.len() > 1 && object.content.is_some() {
+                self.read(&object).await;
+            }
+            if time::now() < until {
+                self.write(&mut object).await;
+            }
             if object.is_uncertain || (self.has_classes && self.dice.percent(SETTLING_PERCENT)) {
                 uploads.0.lock().push(object);
                 continue;
@@ -202,6 +209,7 @@ impl Uploader {
         };
         let (path, body) = (&object.path, response.body());
         if response.status().is_success() {
+            exposure::check_status(&self.recorder, path, &response);
             if content_number(body).is_none() {
                 let detail = format!("{region} returned data for {path} that was never written");
                 self.recorder.report_violation("uploads", detail);
@@ -295,8 +303,9 @@ impl Uploads {
         });
     }
 
-    /// Reads every object in every region and checks for leftover chunks.
+    /// Reads every object in every region, and checks for leftover chunks and exposure.
     pub fn check(&self, mix: &Mix, world: &mut World) {
+        exposure::check_drained(world);
         if self.count() == 0 {
             return;
         }

@@ -34,7 +34,11 @@ impl SimChunks {
 impl ChunkStore for SimChunks {
     async fn put(&self, chunk: Chunk) -> Result<ChunkId, ChunkError> {
         self.disk.sync_file().await;
-        self.memory.put(chunk).await
+        let id = self.memory.put(chunk.clone()).await?;
+        self.disk
+            .recorder
+            .on_chunk_stored(self.disk.site.region, chunk.bytes());
+        Ok(id)
     }
 
     async fn get(&self, id: ChunkId) -> Result<Option<Bytes>, ChunkError> {

@@ -69,7 +69,7 @@ struct State {
 
 /// A node's disk, which persists across restarts.
 pub struct SimDisk {
-    site: Site,
+    pub(super) site: Site,
     memory: MemoryStore,
     chunks: Arc<ChunkMemory>,
     pub shards: Arc<MemoryShards>,

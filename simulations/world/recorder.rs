@@ -84,6 +84,8 @@ struct State {
     terms: BTreeMap<(RegionId, PartitionId), Term>,
     /// Indexes of the Raft entries that any replica of a partition has applied, by leadership.
     applied: BTreeMap<(RegionId, PartitionId, Term, RaftNodeId), BTreeSet<RaftIndex>>,
+    /// The regions that have ever stored each chunk, by content hash.
+    chunks: HashMap<blake3::Hash, BTreeSet<RegionId>>,
     trace: VecDeque<String>,
 }
 
@@ -176,6 +178,24 @@ impl Recorder {
             state.hasher.update(&part.len().to_le_bytes());
             state.hasher.update(part);
         }
+    }
+
+    pub fn on_chunk_stored(&self, region: RegionId, content: &[u8]) {
+        self.state
+            .lock()
+            .chunks
+            .entry(blake3::hash(content))
+            .or_default()
+            .insert(region);
+    }
+
+    pub fn regions_that_stored(&self, content: &[u8]) -> BTreeSet<RegionId> {
+        self.state
+            .lock()
+            .chunks
+            .get(&blake3::hash(content))
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Counts an occurrence of `situation`.

@@ -1,4 +1,5 @@
-//! Combines the exposure reports of a region's nodes (decision 0111).
+//! Combines the exposure reports of a region's nodes, and determines the replication status of an
+//! object version (decision 0111).
 
 use std::time::Duration;
 
@@ -6,17 +7,22 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
+use crate::model::errors::RegionError;
 use crate::model::exposure::ExposureReport;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::PartitionId;
-use crate::model::record::Version;
-use crate::ports::clock::Clock as _;
+use crate::model::object::ObjectBytes;
+use crate::model::partitioning::partition_of;
+use crate::model::record::{RowId, Version};
+use crate::model::rows::Row;
+use crate::model::workspace::RowSource as _;
+use crate::ports::store::Family;
+use crate::storage::partition::StoredRows;
+use crate::wire::keys::exposure::Unconfirmed;
 use crate::wire::requests::PeerRequest;
 
 /// Maximum wait for another node of the region, which responds from memory.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// Minimum interval between the surveys that reads cause. Reports do not change more often.
-const SURVEY_INTERVAL_MS: u64 = 1000;
 
 /// Adds the reports of the region's other reachable nodes to `report`.
 pub(super) async fn survey(replicator: &ChunkReplicator, mut report: ExposureReport) -> ExposureReport {
@@ -37,35 +43,70 @@ pub(super) async fn survey(replicator: &ChunkReplicator, mut report: ExposureRep
     }
     let responses = join_all(queries).await;
     for other in responses.into_iter().flatten().flatten() {
-        report.merge_backlogs(&other);
-        report.replicated.extend(other.replicated);
+        report.merge(&other);
     }
-    replicator
-        .local_chunks
-        .chunks
-        .exposure()
-        .advance(&report.replicated);
     report
 }
 
-/// Returns whether a write and its object data are known to exist in two regions. Sends no request
-/// to another region.
-pub(crate) async fn is_replicated(
+/// Returns whether an object version and its data are known to exist in two regions. Sends no
+/// request to another region. Requires feature level 3.
+pub(crate) async fn is_replicated(replicator: &ChunkReplicator, row: RowId, written: Version) -> bool {
+    let partition = partition_of_row(replicator, &row);
+    if replicator.local_chunks.groups.holds(partition) {
+        return check_replica(replicator, &row, written).unwrap_or_default();
+    }
+    let sources = replicator.chunk_sources(partition, false);
+    let Some(source) = sources.first() else {
+        return false;
+    };
+    let request = PeerRequest::IsReplicated(Box::new(row), written).encode();
+    let query = Box::pin(replicator.send_chunk_request::<bool>(source, request));
+    let response = timeout(TIMEOUT, query).await;
+    matches!(response, Ok(Ok(true)))
+}
+
+/// Like [`is_replicated`], but uses only this node's replica.
+pub(super) fn check_replica(
     replicator: &ChunkReplicator,
-    partition: PartitionId,
+    id: &RowId,
     written: Version,
-) -> bool {
-    let local = &replicator.local_chunks;
-    let is_known = || local.chunks.exposure().is_replicated(partition, written);
-    if is_known() {
-        return true;
+) -> Result<bool, RegionError> {
+    let partition = partition_of_row(replicator, id);
+    let store = replicator.database.store.as_ref();
+    let rows = StoredRows { store, partition };
+    let Some(Row::Object(row)) = rows.row(id)? else {
+        return Ok(false);
+    };
+    let Some(field) = row.versions().iter().find(|field| field.version() == written) else {
+        return Ok(false);
+    };
+    if !replicator
+        .local_chunks
+        .chunks
+        .exposure()
+        .is_replicated(partition, field.dot)
+    {
+        return Ok(false);
     }
-    let now = local.clock.tick();
-    let surveyed_at = local.chunks.exposure().surveyed_at;
-    let is_due = surveyed_at.is_none_or(|at| now.millis_since(at) >= SURVEY_INTERVAL_MS);
-    if is_due && !local.groups.holds(partition) {
-        local.chunks.exposure().surveyed_at = Some(now);
-        Box::pin(survey(replicator, ExposureReport::default())).await;
+    if field
+        .value
+        .version()
+        .is_none_or(|version| matches!(version.bytes, ObjectBytes::Inline(_)))
+    {
+        return Ok(true);
     }
-    is_known()
+    let marker = store.get(
+        Family::Chunks,
+        &Unconfirmed::key_of(partition, field.hlc, field.dot),
+    );
+    // An overwrite also deletes the marker, so the row must still be unchanged.
+    Ok(matches!(marker, Ok(None)) && rows.row(id)? == Some(Row::Object(row)))
+}
+
+fn partition_of_row(replicator: &ChunkReplicator, row: &RowId) -> PartitionId {
+    partition_of(
+        &row.record.namespace,
+        &row.record.key,
+        replicator.identity.partitions,
+    )
 }

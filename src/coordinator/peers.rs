@@ -18,6 +18,7 @@ use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::durability::Inventory;
 use crate::coordinator::executor::Executor;
+use crate::coordinator::exposure;
 use crate::coordinator::inspector::Inspector;
 use crate::coordinator::local_chunks::LocalChunks;
 use crate::coordinator::placements::EngineResponse;
@@ -31,6 +32,7 @@ use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::model::placement::PlacementName;
 use crate::model::raft::RaftIndex;
+use crate::model::record::{RowId, Version};
 use crate::model::request::{Action, Origin, Request};
 use crate::peers::request_handler::{PeerRequestHandler, RequestHandlerSlot};
 use crate::ports::link::Stream;
@@ -145,6 +147,10 @@ impl PeerHandler {
         self.local_chunks.handle_chunk_request(from, request).await
     }
 
+    fn is_replicated(&self, row: &RowId, written: Version) -> Bytes {
+        encode_response(&exposure::check_replica(&self.chunk_replicator, row, written))
+    }
+
     async fn replicate(&self, writer: &PeerNode, ids: &[ChunkId]) -> Bytes {
         let replicator = self.chunk_replicator.as_ref();
         let chunks = QuorumChunks { replicator, writer };
@@ -231,6 +237,7 @@ impl PeerRequestHandler for PeerHandler {
             // Status and digest requests bypass admission control.
             PeerRequest::Status => encode_response(&self.inspector.status()),
             PeerRequest::Exposure => encode_response(&self.inspector.exposure_for(from.region).await),
+            PeerRequest::IsReplicated(row, written) => self.is_replicated(&row, written),
             PeerRequest::Digest => encode_response(&self.inspector.digest().await),
             PeerRequest::ConfirmSettings { change, timeout } => {
                 let confirming = self.confirmations.on_confirm_settings(&from, &change, timeout);

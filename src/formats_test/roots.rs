@@ -93,6 +93,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<model::storage_report::Reclaimable>();
     sampler.add::<model::storage_report::StorageReport>();
     sampler.add::<model::usage::Usage>();
+    sampler.add::<model::witnesses::Witnesses>();
     sampler.add::<objects::ScanPosition>();
     sampler.add::<sinks::DeadLetter>();
     sampler.add::<storage::Identity>();

@@ -162,14 +162,31 @@ impl StatusReporter {
 
     /// Returns the exposure of the partitions that this node leads, including those of placements.
     pub(crate) fn exposure(&self) -> ExposureReport {
-        let changes = self.checker.partitions.applied_changes();
+        let mut report = self.engine_exposure(String::new());
+        for (name, engine) in self.checker.placements.running() {
+            report.merge(&engine.engine_exposure(name.to_string()));
+        }
+        for (name, _) in (self.checker.pending_placements)() {
+            report
+                .unmeasured
+                .insert(name.to_string(), self.checker.partitions.ids().collect());
+        }
+        report
+    }
+
+    fn engine_exposure(&self, placement: String) -> ExposureReport {
+        if self.checker.peers.is_empty() {
+            return ExposureReport::default();
+        }
+        let partitions = &self.checker.partitions;
+        let changes = partitions.applied_changes();
         let state = self.chunks.exposure();
+        let unmeasured = partitions
+            .ids()
+            .filter(|partition| !state.measured.contains(partition));
         let mut report = state.report.clone();
         report.is_outdated = state.measured_changes != Some(changes);
-        drop(state);
-        for (_, engine) in self.checker.placements.running() {
-            report.merge_backlogs(&engine.exposure());
-        }
+        report.unmeasured.insert(placement, unmeasured.collect());
         report
     }
 

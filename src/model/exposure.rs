@@ -1,20 +1,23 @@
 //! Measures of the data that exists in only one region (decision 0111).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::hlc::Hlc;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::object::ChunkId;
-use crate::model::record::Version;
 use crate::model::tick::Tick;
+use crate::model::vector::Dot;
+use crate::model::witnesses::Witnesses;
 
 /// Maximum size of a set of chunks that another region is known to have. Covers 256 GiB of partly
 /// replicated objects in about 20 MiB. Further chunks are probed again.
 pub const CONFIRMED_CHUNKS_MAX: usize = 256 * 1024;
 /// Period over which rates are averaged. On a slow link, probes are several seconds apart.
 const RATE_WINDOW_MS: u64 = 15_000;
+/// Arrivals within this fraction of the oldest age share an entry. A year needs 300 entries.
+const AGE_PRECISION: u64 = 16;
 
 /// Data that is waiting to cross between regions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,9 +48,6 @@ impl TransferBacklog {
     }
 }
 
-/// For each partition and origin, the timestamp up to which all writes exist in two regions.
-pub type ReplicatedThrough = BTreeMap<PartitionId, BTreeMap<RegionId, Hlc>>;
-
 /// The exposure of the partitions that a node leads, or the sum over several nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExposureReport {
@@ -57,15 +57,22 @@ pub struct ExposureReport {
     pub incoming: TransferBacklog,
     /// Age of the oldest incoming data, by the region that wrote the row.
     pub lag_ms: BTreeMap<RegionId, u64>,
-    /// Has an entry for each measured partition.
-    pub replicated: ReplicatedThrough,
+    /// The partitions that the figures omit, by placement. The global engine has the empty name.
+    pub unmeasured: BTreeMap<String, BTreeSet<PartitionId>>,
     /// Whether changes have been applied since the measurement.
     pub is_outdated: bool,
 }
 
 impl ExposureReport {
-    /// Adds the backlogs of another engine, whose partitions are unrelated.
-    pub fn merge_backlogs(&mut self, other: &Self) {
+    /// Adds the report of another node or engine.
+    pub fn merge(&mut self, other: &Self) {
+        for (placement, partitions) in &other.unmeasured {
+            let known = self
+                .unmeasured
+                .entry(placement.clone())
+                .or_insert_with(|| partitions.clone());
+            known.retain(|partition| partitions.contains(partition));
+        }
         self.outgoing.merge(other.outgoing);
         self.incoming.merge(other.incoming);
         self.is_outdated |= other.is_outdated;
@@ -91,13 +98,13 @@ pub struct ExposureState {
     pub report: ExposureReport,
     /// Number of changes that the node had applied before the measurement.
     pub measured_changes: Option<u64>,
-    /// Time at which a read last requested the reports of the region's other nodes.
-    pub surveyed_at: Option<Tick>,
+    /// The partitions that `report` covers completely.
+    pub measured: BTreeSet<PartitionId>,
+    pub witnesses: BTreeMap<PartitionId, Witnesses>,
     /// Chunks that have arrived from other regions since the meter last took this set.
     pub received: BTreeSet<ChunkId>,
     /// Total size of all chunks that have arrived from other regions.
     pub received_bytes: u64,
-    replicated: ReplicatedThrough,
 }
 
 impl ExposureState {
@@ -110,29 +117,51 @@ impl ExposureState {
         }
     }
 
-    /// Records the progress that any node of this region has measured.
-    pub fn advance(&mut self, replicated: &ReplicatedThrough) {
-        for (partition, origins) in replicated {
-            for (origin, timestamp) in origins {
-                let known = self
-                    .replicated
-                    .entry(*partition)
-                    .or_default()
-                    .entry(*origin)
-                    .or_default();
-                *known = (*known).max(*timestamp);
-            }
-        }
-    }
-
-    /// Returns whether a write and its object data are known to exist in two regions.
+    /// Returns whether another region has a change, and its object data unless it has a marker.
     #[must_use]
-    pub fn is_replicated(&self, partition: PartitionId, written: Version) -> bool {
-        let through = self
-            .replicated
-            .get(&partition)
-            .and_then(|origins| origins.get(&written.region));
-        through.is_some_and(|through| written.hlc <= *through)
+    pub fn is_replicated(&self, partition: PartitionId, change: Dot) -> bool {
+        self.witnesses.get(&partition).is_some_and(|witnesses| {
+            witnesses.verified_at.is_some() && witnesses.replicated_through(change) == change.seq
+        })
+    }
+}
+
+/// The changes up to `last` that were first found waiting at the same time.
+#[derive(Debug)]
+struct Arrival {
+    last: u64,
+    found_at: Tick,
+}
+
+/// Measures how long the changes of one origin have been waiting. Uses the monotonic clock where
+/// possible, because timestamps can be wrong.
+#[derive(Debug, Default)]
+pub struct WaitingTime {
+    arrivals: VecDeque<Arrival>,
+    /// The last change that was waiting before the measurement started.
+    pub unobserved_through: u64,
+}
+
+impl WaitingTime {
+    /// Records the sequence numbers that are waiting, and returns the age of the first in
+    /// milliseconds. `timestamp_age_ms` is its age according to its timestamp.
+    pub fn update(&mut self, now: Tick, waiting: RangeInclusive<u64>, timestamp_age_ms: u64) -> u64 {
+        let (first, last) = waiting.into_inner();
+        self.arrivals.retain(|arrival| arrival.last >= first);
+        let span_ms = self
+            .arrivals
+            .front()
+            .map_or(0, |oldest| now.millis_since(oldest.found_at));
+        match self.arrivals.back_mut() {
+            Some(newest) if newest.last >= last => {}
+            Some(newest) if now.millis_since(newest.found_at) < span_ms / AGE_PRECISION => newest.last = last,
+            _ => self.arrivals.push_back(Arrival { last, found_at: now }),
+        }
+        let observed_ms = now.millis_since(self.arrivals[0].found_at);
+        if first <= self.unobserved_through {
+            return observed_ms.max(timestamp_age_ms);
+        }
+        observed_ms
     }
 }
 
@@ -165,6 +194,25 @@ impl TransferRate {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn age_ignores_the_timestamps_of_observed_changes() {
+        let mut time = WaitingTime {
+            unobserved_through: 2,
+            ..WaitingTime::default()
+        };
+        for (now_ms, waiting, timestamp_age_ms, expected) in [
+            (0, 1..=2, 500, 500),
+            (1000, 2..=5, 0, 1000),
+            (3000, 3..=6, 3_600_000, 2000),
+            (4000, 7..=9, 0, 0),
+        ] {
+            assert_eq!(
+                time.update(Tick::from_millis(now_ms), waiting, timestamp_age_ms),
+                expected
+            );
+        }
+    }
 
     #[test]
     fn estimate_ignores_idle_time_and_reports_a_stall() {

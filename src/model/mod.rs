@@ -77,4 +77,5 @@ pub mod trace;
 pub mod transfer_window;
 pub mod usage;
 pub mod vector;
+pub mod witnesses;
 pub mod workspace;

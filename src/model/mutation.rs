@@ -137,6 +137,8 @@ pub enum Mutation {
     RespondBeforeChunkSync,
     /// An upload leaves its chunks unpinned while no row references them yet.
     ForgetPins,
+    /// An object counts as replicated as soon as another region has its row.
+    ConfirmChunksWithRow,
     /// A restarted node skips recovery and rejoins its Raft groups with whatever state is on its
     /// disk.
     SkipRecovery,

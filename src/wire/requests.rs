@@ -24,7 +24,7 @@ use crate::model::partition_set::PartitionSet;
 use crate::model::partitioning::are_colocated;
 use crate::model::paxos::Proposal;
 use crate::model::placement::PlacementName;
-use crate::model::record::Version;
+use crate::model::record::{RowId, Version};
 use crate::model::region_list::Epoch;
 use crate::model::request::{
     Action, Operation, PageRequest, Precondition, Query, Request, Transaction, WriteRequest,
@@ -88,6 +88,8 @@ pub enum PeerRequest {
     /// Returns the exposure of the node, or of its region if the sender is in another region. Used at
     /// feature level 3.
     Exposure,
+    /// Returns whether an object version is known to exist in two regions. Used at feature level 3.
+    IsReplicated(Box<RowId>, Version),
     /// Makes the receiver fetch the chunks of a `global_quorum` write from the sender's region, and
     /// waits until they are stored and referenced. Used at feature level 3.
     Replicate(Vec<ChunkId>),
@@ -200,6 +202,7 @@ impl PeerRequest {
             | Self::Replicate(_)
             | Self::Rollback
             | Self::Exposure
+            | Self::IsReplicated(..)
             | Self::Departure(_)
             | Self::Status
             | Self::Digest

@@ -19,9 +19,10 @@ use crate::api::s3::storage_class;
 use crate::api::s3::versions::{require_present, visible_version_id};
 use crate::api::s3::{checksums, conditions, guard, lifecycle, lock, tags};
 use crate::coordinator::exposure;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::Key;
 use crate::model::object::{CONTENT_TYPE_DEFAULT, ObjectVersion};
-use crate::model::partitioning::partition_of;
+use crate::model::record::{RecordId, RecordType};
 use crate::model::results::ObjectView;
 
 /// A resolved read: the object version, byte range and response headers.
@@ -134,7 +135,7 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Er
     })
 }
 
-/// Adds `x-amz-replication-status`, unless only one region stores the bucket.
+/// Adds `x-amz-replication-status` at feature level 3, unless only one region stores the bucket.
 async fn add_replication_status(
     call: &Call,
     (bucket, key): (&OpenBucket, &Key),
@@ -142,11 +143,16 @@ async fn add_replication_status(
     headers: &mut HeaderMap,
 ) {
     let replicator = &call.api.objects.records.replicator;
-    if replicator.peers.is_empty() {
+    if replicator.peers.is_empty() || replicator.peers.levels.active() < FeatureLevel::V3 {
         return;
     }
-    let partition = partition_of(&bucket.name, key, replicator.identity.partitions);
-    let status = if !exposure::is_replicated(replicator, partition, view.written).await {
+    let record = RecordId {
+        namespace: bucket.name.clone(),
+        record_type: RecordType::Object,
+        key: key.clone(),
+    };
+    let row = record.sub_row(view.id.clone());
+    let status = if !exposure::is_replicated(replicator, row, view.written).await {
         "PENDING"
     } else if view.written.region == replicator.identity.region {
         "COMPLETED"

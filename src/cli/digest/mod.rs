@@ -102,7 +102,6 @@ impl Report {
     async fn add_object_data(&mut self, nodes: &[SurveyTarget]) {
         let fetch = async |client: &Client, region: Option<&str>| client.status(region).await;
         let mut waiting: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        let mut complete = Vec::new();
         for SurveyResult { endpoint, result, .. } in survey::query_all(nodes, fetch).await {
             let Ok((_, status)) = result else {
                 waiting.entry(endpoint.name()).or_default();
@@ -112,14 +111,13 @@ impl Report {
                 Some(measured) if !measured.is_current || measured.incoming.bytes > 0 => {
                     waiting.insert(status.region.clone(), exposure::lines(&status.region, measured));
                 }
-                // Below feature level 3, only the node's own backlog is available.
-                None if status.missing_chunks > 0 => {
-                    waiting.insert(status.region, Vec::new());
+                // Covers chunks that were lost after they arrived, and feature levels below 3.
+                _ if status.missing_chunks > 0 => {
+                    waiting.entry(status.region).or_default();
                 }
-                _ => complete.push(status.region),
+                _ => {}
             }
         }
-        waiting.retain(|region, _| !complete.contains(region));
         if waiting.is_empty() {
             return;
         }

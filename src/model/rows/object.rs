@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::model::hlc::Hlc;
 use crate::model::ids::SubKey;
 use crate::model::object::{ChunkId, NULL_VERSION, ObjectBytes, ObjectValue, ObjectVersion};
 use crate::model::record::Version;
@@ -160,17 +161,17 @@ pub fn chunks_of(row: &Row) -> BTreeSet<ChunkId> {
 
 /// Returns the data of each version or upload part in a row, unless that data is inline.
 #[must_use]
-pub fn chunked_versions(row: &Row) -> BTreeMap<Version, &ObjectBytes> {
-    let mut versions: BTreeMap<Version, &ObjectBytes> = match row {
+pub fn chunked_versions(row: &Row) -> BTreeMap<(Hlc, Dot), &ObjectBytes> {
+    let mut versions: BTreeMap<(Hlc, Dot), &ObjectBytes> = match row {
         Row::Object(row) => row
             .versions()
             .iter()
-            .filter_map(|field| Some((field.version(), &field.value.version()?.bytes)))
+            .filter_map(|field| Some(((field.hlc, field.dot), &field.value.version()?.bytes)))
             .collect(),
         Row::Upload(row) => row
             .versions()
             .iter()
-            .map(|field| (field.version(), &field.value.bytes))
+            .map(|field| ((field.hlc, field.dot), &field.value.bytes))
             .collect(),
         _ => BTreeMap::new(),
     };

@@ -4,77 +4,53 @@
 //! markers, and deletes those whose chunks are both on this node and in another region. Every
 //! replica maintains its markers, but only a partition's leader reports them.
 
+mod pass;
 mod prober;
 mod records;
+mod scans;
 
-use std::collections::BTreeSet;
-use std::ops::ControlFlow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::coordinator::chunk_replicator::ChunkReplicator;
-use crate::model::exposure::{ExposureReport, TransferRate};
-use crate::model::hlc::{Hlc, WallTime};
-use crate::model::ids::PartitionId;
+use crate::model::exposure::{ExposureReport, TransferRate, WaitingTime};
+use crate::model::feature_level::FeatureLevel;
+use crate::model::ids::{Incarnation, PartitionId};
 use crate::model::limits;
-use crate::model::object::{ChunkId, ObjectBytes};
-use crate::model::record::Version;
-use crate::model::tick::Tick;
+use crate::model::replication::leadership::LeadershipClaim;
 use crate::ports::clock::Clock as _;
-use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::partition::{ReadError, scan};
+use crate::ports::store::{Durability, Family, WriteSet};
+use crate::storage::Database;
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use crate::wire::keys::exposure::Unconfirmed;
-use crate::wire::keys::row::KeyRange;
-use crate::wire::manifest;
-use prober::Prober;
+use crate::wire::keys::row::RowKey;
+use pass::{Pass, Queue};
+use prober::{Budget, Prober};
 use records::RecordMeter;
+use scans::{RowCursors, read_markers, read_versions};
 
 /// Minimum interval between passes.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Number of consecutive passes that an idle node skips. A repair adds markers without changing
+/// the [`Inputs`].
+const IDLE_PASSES_MAX: u32 = 30;
 /// Ratio of the pause after a pass to its local work. Limits a large backlog to 5% of one core.
 const PAUSE_FACTOR: u32 = 19;
 /// Maximum pause for each chunk of a pass, so that a stall of the process causes no long pause.
 const PAUSE_PER_CHUNK_MAX: Duration = Duration::from_micros(200);
-/// Number of markers per write set. Sets this small are accepted even on a full disk.
-const DELETES_PER_WRITE: usize = 128;
 
-/// A chunk of an unconfirmed version.
-struct Piece {
-    partition: PartitionId,
-    written: Version,
-    id: ChunkId,
-    /// The object bytes in the chunk, or behind it if the chunk is a manifest that has not arrived.
-    bytes: u64,
-}
-
-/// The totals of a pass in progress.
-struct Pass {
-    started_at: WallTime,
-    led: BTreeSet<PartitionId>,
-    report: ExposureReport,
-    /// The versions in the current page whose markers must remain.
-    pending: BTreeSet<(PartitionId, Version)>,
-    chunks: u32,
-    /// Time spent waiting for other regions.
-    waited: Duration,
-}
-
-impl Pass {
-    /// Records that a write is not in two regions yet. Returns its age if this node reports it.
-    fn hold(&mut self, partition: PartitionId, written: Version) -> Option<u64> {
-        let through = self
-            .report
-            .replicated
-            .get_mut(&partition)?
-            .entry(written.region)
-            .or_default();
-        *through = (*through).min(Hlc(written.hlc.0.saturating_sub(1)));
-        let age_ms = self.started_at.millis_since(written.hlc.wall());
-        self.led.contains(&partition).then_some(age_ms)
-    }
+/// The state whose changes end an idle period.
+#[derive(PartialEq, Eq)]
+struct Inputs {
+    is_enabled: bool,
+    changes: u64,
+    /// For each partition, the replica's generation and whether this node is the leader.
+    roles: Vec<(Option<u64>, bool)>,
+    /// For each link, whether it is up, and the peer's last report.
+    links: Vec<(bool, Option<Incarnation>, Arc<LeadershipClaim>)>,
 }
 
 /// Publishes this node's [`ExposureReport`].
@@ -82,18 +58,34 @@ pub(crate) struct ExposureMeter {
     replicator: Arc<ChunkReplicator>,
     prober: Prober,
     records: RecordMeter,
-    /// The number of applied changes at which a pass last found no markers.
-    empty_at: Option<u64>,
-    /// Start of the period in which object data has been missing without interruption.
-    behind_since: Option<Tick>,
+    /// The rows that remain to be compared with the other regions.
+    unverified: RowCursors,
+    waiting: BTreeMap<(PartitionId, Queue), WaitingTime>,
+    /// The partitions that the previous pass covered.
+    covered: Vec<PartitionId>,
+    /// The inputs of the previous pass, if that pass found no work.
+    idle_at: Option<Inputs>,
+    skipped_passes: u32,
     outgoing_rate: TransferRate,
     incoming_rate: TransferRate,
 }
 
 impl Worker for ExposureMeter {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let inputs = self.inputs();
+        if self.idle_at.as_ref() == Some(&inputs) && self.skipped_passes < IDLE_PASSES_MAX {
+            self.skipped_passes += 1;
+            self.update_rates(&mut ExposureReport::default());
+            return Ok(Next::After(INTERVAL));
+        }
+        self.skipped_passes = 0;
+        self.idle_at = None;
+        let result = Box::pin(self.measure(inputs)).await;
+        if result.is_err() {
+            self.replicator.local_chunks.chunks.exposure().measured.clear();
+        }
         // A failed measurement does not affect requests, so it must not degrade the node's health.
-        self.measure().await.map(Next::After).map_err(external)
+        result.map(Next::After).map_err(external)
     }
 }
 
@@ -104,201 +96,198 @@ impl ExposureMeter {
             replicator: Arc::clone(&replicator),
             prober: Prober::new(Arc::clone(&replicator)),
             records: RecordMeter::default(),
-            empty_at: None,
-            behind_since: None,
+            unverified: RowCursors::new(),
+            waiting: BTreeMap::new(),
+            covered: Vec::new(),
+            idle_at: None,
+            skipped_passes: 0,
             outgoing_rate: TransferRate::default(),
             incoming_rate: TransferRate::default(),
         });
     }
 
-    /// Runs one pass, and returns the delay before the next.
-    async fn measure(&mut self) -> Result<Duration, Failure> {
-        let started_at = Instant::now();
-        let changes = self.replicator.local_chunks.partitions.applied_changes();
-        let mut pass = self.start_pass();
-        self.prober.start_pass();
-        self.records.measure(&self.replicator, &mut pass).await?;
-        let mut next = (self.empty_at != Some(changes)).then(|| Unconfirmed::range_after(None));
-        while let Some(range) = next {
-            let markers = self
-                .replicator
-                .database
-                .run(move |store| read_markers(store, &range))
-                .await??;
-            self.measure_page(&markers, &mut pass).await?;
-            next =
-                (markers.len() == limits::CHUNK_PAGE_MAX).then(|| Unconfirmed::range_after(markers.last()));
+    fn inputs(&self) -> Inputs {
+        let local = &self.replicator.local_chunks;
+        let role = |id: PartitionId| (local.groups.replica_generation(id), local.groups.leads_group(id));
+        let links = local.peers.links();
+        Inputs {
+            is_enabled: !local.peers.is_empty() && local.peers.levels.active() >= FeatureLevel::V3,
+            changes: local.partitions.applied_changes(),
+            roles: local.partitions.ids().map(role).collect(),
+            links: links
+                .map(|link| (link.is_up(), link.incarnation(), link.leads()))
+                .collect(),
         }
-        self.empty_at = (pass.chunks == 0).then_some(changes);
+    }
+
+    /// Runs one pass, and returns the delay before the next.
+    async fn measure(&mut self, inputs: Inputs) -> Result<Duration, Failure> {
+        let started_at = Instant::now();
+        let mut pass = Pass::new(Arc::clone(&self.replicator));
+        self.prober.start_pass();
+        self.records.load(&self.replicator).await?;
+        if inputs.is_enabled {
+            pass.cover_local_replicas();
+            for partition in self.records.update_witnesses(&self.replicator) {
+                self.unverified.remove(&partition);
+                self.prober.discard_confirmations();
+            }
+            self.verify_rows(&mut pass).await?;
+            self.records.measure(&self.replicator, &mut pass).await?;
+        } else {
+            self.records.witnesses.clear();
+            self.unverified.clear();
+            self.prober.discard_confirmations();
+        }
+        let has_changed = self.records.save(&self.replicator.database);
+        let mut next = Some(Unconfirmed::range_after(None));
+        while let Some(range) = next {
+            let database = &self.replicator.database;
+            let mut markers = database.run(move |store| read_markers(store, &range)).await??;
+            let is_full = markers.len() == limits::CHUNK_PAGE_MAX;
+            next = is_full.then(|| Unconfirmed::range_after(markers.last()));
+            if inputs.is_enabled {
+                markers.retain(|marker| pass.covers(marker.partition));
+                let pending = pass
+                    .find_pending(&markers, &mut self.prober, Budget::Limited)
+                    .await?;
+                // A replica that was reinstalled in the meantime has new markers with the same keys.
+                markers.retain(|marker| {
+                    pass.covers(marker.partition) && !pending.contains(&(marker.partition, marker.dot))
+                });
+            }
+            // A later pass repeats a failed deletion.
+            write_lazily(database, markers.iter().map(|marker| (marker.key(), None)));
+        }
+        let report = self.publish(&pass, inputs.changes);
+        let is_busy = has_changed || pass.is_resyncing || pass.chunks > 0 || !self.unverified.is_empty();
+        if !is_busy && pass.queues.is_empty() && report == ExposureReport::default() {
+            self.idle_at = Some(inputs);
+        }
         let work = started_at.elapsed().saturating_sub(pass.waited);
         let pause = (work * PAUSE_FACTOR).min(PAUSE_PER_CHUNK_MAX * pass.chunks);
-        self.publish(pass, changes);
         Ok(pause.max(INTERVAL))
     }
 
-    /// Starts from the assumption that every applied write is replicated.
-    fn start_pass(&self) -> Pass {
-        let local = &self.replicator.local_chunks;
-        let mut report = ExposureReport::default();
-        let mut led = BTreeSet::new();
-        for partition in local
-            .partitions
-            .ids()
-            .filter(|partition| local.groups.holds(*partition))
-        {
-            let timestamps = local.partitions.read(partition, |view| view.timestamps.clone());
-            report.replicated.insert(partition, timestamps);
-            if local.groups.leads_group(partition) {
-                led.insert(partition);
+    /// Compares the next rows of the unverified partitions with the other regions, and restores the
+    /// markers of the versions that are not replicated.
+    async fn verify_rows(&mut self, pass: &mut Pass) -> Result<(), Failure> {
+        self.unverified.retain(|partition, _| pass.covers(*partition));
+        for (partition, witnesses) in &self.records.witnesses {
+            if witnesses.verified_at.is_none() && pass.covers(*partition) {
+                self.unverified
+                    .entry(*partition)
+                    .or_insert_with(|| RowKey::partition_range(*partition));
             }
         }
-        Pass {
-            started_at: local.clock.now(),
-            led,
-            report,
-            pending: BTreeSet::new(),
-            chunks: 0,
-            waited: Duration::ZERO,
+        if self.unverified.is_empty() {
+            return Ok(());
         }
-    }
-
-    /// Adds `markers` to the totals, and deletes the settled markers.
-    async fn measure_page(&mut self, markers: &[Unconfirmed], pass: &mut Pass) -> Result<(), Failure> {
-        if !self.replicator.peers.is_empty() {
-            self.measure_versions(markers, pass).await?;
+        let database = &self.replicator.database;
+        let cursors = self.unverified.clone();
+        let (mut versions, remaining) = database.run(move |store| read_versions(store, cursors)).await??;
+        let pending = pass
+            .find_pending(&versions, &mut self.prober, Budget::Unlimited)
+            .await?;
+        // The scan of the markers counts these versions.
+        pass.queues.clear();
+        versions.retain(|version| pending.contains(&(version.partition, version.dot)));
+        let marker = |version: &Unconfirmed| {
+            (
+                version.key(),
+                Some(Unconfirmed::value_of(version.dot, &version.data)),
+            )
+        };
+        let sets = write_sets(versions.iter().map(marker));
+        for set in sets {
+            database.submit(set, Durability::Deferred).await??;
         }
-        let pending = std::mem::take(&mut pass.pending);
-        for markers in markers.chunks(DELETES_PER_WRITE) {
-            let mut set = WriteSet::new();
-            for marker in markers {
-                if !pending.contains(&(marker.partition, marker.written)) {
-                    set.delete(
-                        Family::Chunks,
-                        &Unconfirmed::key(marker.partition, marker.written),
-                    );
-                }
-            }
-            if !set.is_empty() {
-                // A later pass repeats a failed deletion.
-                drop(self.replicator.database.submit(set, Durability::Deferred));
+        let now = self.replicator.local_chunks.clock.now();
+        for (partition, witnesses) in &mut self.records.witnesses {
+            if self.unverified.contains_key(partition) && !remaining.contains_key(partition) {
+                witnesses.verified_at = Some(now);
             }
         }
+        self.unverified = remaining;
         Ok(())
     }
 
-    async fn measure_versions(&mut self, markers: &[Unconfirmed], pass: &mut Pass) -> Result<(), Failure> {
+    fn publish(&mut self, pass: &Pass, changes: u64) -> ExposureReport {
         let local = Arc::clone(&self.replicator.local_chunks);
-        // A marker outlives its row if version 1.0.0 deletes the row, or if the row is corrupt.
-        let first_chunks: Vec<ChunkId> = markers.iter().filter_map(first_chunk).collect();
-        let referenced = BTreeSet::from_iter(local.chunks.referenced(first_chunks).await?);
-        let mut pieces = Vec::new();
-        for marker in markers {
-            if first_chunk(marker).is_none_or(|id| !referenced.contains(&id)) {
-                continue;
+        let mut report = ExposureReport::default();
+        self.waiting.retain(|key, _| pass.queues.contains_key(key));
+        for (&(partition, queue), contents) in &pass.queues {
+            // Older data became exposed when a region was added or lost, not when it was written.
+            let verified_at = self.records.verified_at(partition);
+            let since = verified_at.map(|at| at.max(contents.oldest.wall()));
+            let timestamp_age_ms = since.map_or(0, |since| local.clock.now().millis_since(since));
+            let waiting = self.waiting.entry((partition, queue)).or_default();
+            if !self.covered.contains(&partition) {
+                waiting.unobserved_through = contents.last;
             }
-            let piece = |id: ChunkId, bytes: u64| Piece {
-                partition: marker.partition,
-                written: marker.written,
-                id,
-                bytes,
-            };
-            match &marker.data {
-                ObjectBytes::Inline(_) => {}
-                ObjectBytes::Chunks(chunks) => {
-                    pieces.extend(chunks.iter().map(|chunk| piece(chunk.id, chunk.len.into())));
-                }
-                ObjectBytes::Manifests(manifests) => {
-                    for reference in manifests {
-                        let encoded = local.read_local_chunk(reference.id).await;
-                        let listed = encoded
-                            .and_then(|bytes| manifest::decode(&bytes))
-                            .unwrap_or_default();
-                        pieces.push(piece(
-                            reference.id,
-                            if listed.is_empty() { reference.len } else { 0 },
-                        ));
-                        pieces.extend(listed.iter().map(|chunk| piece(chunk.id, chunk.len.into())));
-                        // One object can have millions of chunks.
-                        if pieces.len() >= limits::MANIFEST_CHUNKS_MAX {
-                            self.measure_pieces(&pieces, pass).await?;
-                            pieces.clear();
-                        }
-                    }
+            let age_ms = waiting.update(
+                local.clock.tick(),
+                contents.first..=contents.last,
+                timestamp_age_ms,
+            );
+            match queue {
+                _ if !pass.led.contains(&partition) => {}
+                Queue::Records(_) | Queue::Outgoing(_) => report.outgoing.include(contents.bytes, age_ms),
+                Queue::Incoming(origin) => {
+                    report.incoming.include(contents.bytes, age_ms);
+                    report.raise_lag(origin.region, age_ms);
                 }
             }
         }
-        self.measure_pieces(&pieces, pass).await
+        self.update_rates(&mut report);
+        self.covered = local.partitions.ids().filter(|id| pass.covers(*id)).collect();
+        let mut state = local.chunks.exposure();
+        state.measured.clone_from(&pass.led);
+        state
+            .measured
+            .retain(|partition| self.records.verified_at(*partition).is_some());
+        state.witnesses.clone_from(&self.records.witnesses);
+        state.report.clone_from(&report);
+        state.measured_changes = Some(changes);
+        report
     }
 
-    async fn measure_pieces(&mut self, pieces: &[Piece], pass: &mut Pass) -> Result<(), Failure> {
-        for pieces in pieces.chunks(limits::CHUNK_PAGE_MAX) {
-            let ids: Vec<ChunkId> = pieces.iter().map(|piece| piece.id).collect();
-            let missing = self.replicator.local_chunks.chunks.missing(ids).await?;
-            let missing: BTreeSet<ChunkId> = missing.into_values().flatten().collect();
-            let present: Vec<&Piece> = pieces
-                .iter()
-                .filter(|piece| !missing.contains(&piece.id))
-                .collect();
-            let probed_at = Instant::now();
-            let exposed = self.prober.find_exposed(present, &pass.led).await;
-            pass.waited += probed_at.elapsed();
-            for piece in pieces {
-                pass.chunks = pass.chunks.saturating_add(1);
-                let is_missing = missing.contains(&piece.id);
-                if !is_missing && !exposed.contains(&piece.id) {
-                    continue;
-                }
-                pass.pending.insert((piece.partition, piece.written));
-                let Some(age_ms) = pass.hold(piece.partition, piece.written) else {
-                    continue;
-                };
-                if is_missing {
-                    // A resync delivers old objects, which have not been missing since their creation.
-                    let now = self.replicator.local_chunks.clock.tick();
-                    let age_ms = age_ms.min(now.millis_since(*self.behind_since.get_or_insert(now)));
-                    pass.report.incoming.include(piece.bytes, age_ms);
-                    pass.report.raise_lag(piece.written.region, age_ms);
-                } else {
-                    pass.report.outgoing.include(piece.bytes, age_ms);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn publish(&mut self, pass: Pass, changes: u64) {
-        let Pass { mut report, led, .. } = pass;
-        if report.incoming.bytes == 0 {
-            self.behind_since = None;
-        }
+    fn update_rates(&mut self, report: &mut ExposureReport) {
         let local = &self.replicator.local_chunks;
         let now = local.clock.tick();
-        let mut state = local.chunks.exposure();
         let confirmed_bytes = self.prober.confirmed_bytes + self.records.confirmed_bytes;
+        let received_bytes = local.chunks.exposure().received_bytes;
         self.outgoing_rate
             .update(now, confirmed_bytes, &mut report.outgoing);
         self.incoming_rate
-            .update(now, state.received_bytes, &mut report.incoming);
-        state.advance(&report.replicated);
-        report.replicated.retain(|partition, _| led.contains(partition));
-        state.report = report;
-        state.measured_changes = Some(changes);
+            .update(now, received_bytes, &mut report.incoming);
     }
 }
 
-fn first_chunk(marker: &Unconfirmed) -> Option<ChunkId> {
-    marker.data.chunks().first().copied()
+/// A key of the chunk index with its new value, or with `None` to delete it.
+type Change = (Vec<u8>, Option<Vec<u8>>);
+
+/// Groups changes into write sets that are small enough to be accepted on a full disk.
+fn write_sets(changes: impl Iterator<Item = Change>) -> Vec<WriteSet> {
+    let mut sets = Vec::new();
+    let mut set = WriteSet::new();
+    for (key, value) in changes {
+        match value {
+            Some(value) => set.put(Family::Chunks, &key, &value),
+            None => set.delete(Family::Chunks, &key),
+        }
+        if set.size_bytes() >= limits::TRIM_BYTES_MAX / 2 {
+            sets.push(set);
+            set = WriteSet::new();
+        }
+    }
+    sets.extend((!set.is_empty()).then_some(set));
+    sets
 }
 
-/// Reads the first page of the markers in `range`.
-fn read_markers(store: &dyn Store, range: &KeyRange) -> Result<Vec<Unconfirmed>, ReadError> {
-    let mut markers = Vec::new();
-    scan(store, Family::Chunks, range, |key, value| {
-        markers.push(Unconfirmed::decode(key, value)?);
-        if markers.len() == limits::CHUNK_PAGE_MAX {
-            return Ok(ControlFlow::Break(()));
-        }
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(markers)
+/// Submits changes without waiting for the outcome.
+fn write_lazily(database: &Database, changes: impl Iterator<Item = Change>) {
+    for set in write_sets(changes) {
+        drop(database.submit(set, Durability::Deferred));
+    }
 }

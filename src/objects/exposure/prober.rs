@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
-use super::Piece;
+use super::pass::Piece;
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
 use crate::model::exposure::CONFIRMED_CHUNKS_MAX;
 use crate::model::ids::{NodeId, PartitionId, RegionId};
+use crate::model::mutation::{self, Mutation};
 use crate::model::object::ChunkId;
 
 /// Time after which an unsuccessful probe of one chunk is paid for. Equals 2.4 kB/s.
@@ -22,10 +23,16 @@ const PROBE_COST: Duration = Duration::from_millis(20);
 const BYTES_PER_PROBE: u64 = 4800;
 /// Maximum debt, which allows a burst of 3,000 probes.
 const DEBT_MAX: Duration = Duration::from_secs(60);
-/// Number of regions to query, nearest first. One confirmation is sufficient.
-const REGIONS_MAX: usize = 3;
-/// Maximum wait for a node, including the time to send a page of IDs over a slow link.
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of nearest regions that every probe queries. It also queries one of the others, in turn.
+const NEAREST_REGIONS: usize = 2;
+
+/// Whether probes may be postponed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Budget {
+    Limited,
+    /// For the verification of rows, which probes each chunk once.
+    Unlimited,
+}
 
 /// Finds the chunks that no other region has confirmed.
 pub(super) struct Prober {
@@ -45,6 +52,7 @@ pub(super) struct Prober {
     pages: usize,
     /// The last page that the sweep has probed.
     swept: usize,
+    probes: usize,
 }
 
 impl Prober {
@@ -60,6 +68,7 @@ impl Prober {
             sweep_debt: Duration::ZERO,
             pages: 0,
             swept: 0,
+            probes: 0,
         }
     }
 
@@ -74,6 +83,12 @@ impl Prober {
         self.is_at_front = true;
         self.earlier = std::mem::take(&mut self.confirmed);
         self.take_received();
+    }
+
+    /// Discards all evidence, because the region that provided it may have lost its data.
+    pub(super) fn discard_confirmations(&mut self) {
+        self.confirmed.clear();
+        self.earlier.clear();
     }
 
     fn confirm(&mut self, id: ChunkId) {
@@ -94,6 +109,7 @@ impl Prober {
         &mut self,
         mut pieces: Vec<&Piece>,
         led: &BTreeSet<PartitionId>,
+        budget: Budget,
     ) -> BTreeSet<ChunkId> {
         self.take_received();
         for piece in &pieces {
@@ -105,6 +121,13 @@ impl Prober {
         let mut exposed: BTreeSet<ChunkId> = pieces.iter().map(|piece| piece.id).collect();
         if pieces.is_empty() {
             return exposed;
+        }
+        if mutation::is_on(Mutation::ConfirmChunksWithRow) {
+            return BTreeSet::new();
+        }
+        if budget == Budget::Unlimited {
+            let found = self.probe(&pieces).await.unwrap_or_default();
+            return &exposed - &found;
         }
         self.pages += 1;
         let is_front = self.is_at_front && self.front_debt < DEBT_MAX;
@@ -138,20 +161,21 @@ impl Prober {
         exposed
     }
 
-    /// Returns the chunks that other regions have, or `None` if no region is reachable.
-    async fn probe(&self, pieces: &[&Piece]) -> Option<BTreeSet<ChunkId>> {
+    /// Returns the chunks that other regions have, or `None` if no reachable region has their rows.
+    async fn probe(&mut self, pieces: &[&Piece]) -> Option<BTreeSet<ChunkId>> {
+        self.probes += 1;
         let requests = self.plan_requests(pieces);
         if requests.is_empty() {
             return None;
         }
         let mut probes = Vec::new();
         for (source, ids) in &requests {
-            probes.push(timeout(TIMEOUT, self.replicator.probe_chunks(source, ids)));
+            probes.push(self.replicator.probe_chunks(source, ids));
         }
         let responses = join_all(probes).await;
         let mut found = BTreeSet::new();
         for ((_, ids), response) in requests.iter().zip(responses) {
-            if let Ok(Ok(presence)) = response {
+            if let Ok(presence) = response {
                 found.extend(
                     ids.iter()
                         .zip(presence)
@@ -164,26 +188,36 @@ impl Prober {
 
     /// Groups chunks by the nodes that lead their partitions in the nearest regions.
     fn plan_requests(&self, pieces: &[&Piece]) -> Vec<(ChunkSource, Vec<ChunkId>)> {
-        let mut by_partition: BTreeMap<PartitionId, Vec<ChunkId>> = BTreeMap::new();
+        let mut by_partition: BTreeMap<PartitionId, Vec<&Piece>> = BTreeMap::new();
         for piece in pieces {
-            by_partition.entry(piece.partition).or_default().push(piece.id);
+            by_partition.entry(piece.partition).or_default().push(*piece);
         }
         let peers = &self.replicator.peers;
         let mut requests: BTreeMap<(RegionId, NodeId), (ChunkSource, Vec<ChunkId>)> = BTreeMap::new();
-        for (partition, ids) in by_partition {
+        for (partition, pieces) in by_partition {
             let leaders = peers
                 .links()
                 .filter(|link| peers.is_responsive(link) && link.leads().contains(partition));
-            let mut connections: Vec<_> = leaders.filter_map(|link| link.outbound()).collect();
-            connections.sort_by_cached_key(|connection| connection.round_trip());
-            for connection in connections.into_iter().take(REGIONS_MAX) {
+            let mut leaders: Vec<_> = leaders
+                .filter_map(|link| Some((link, link.outbound()?)))
+                .collect();
+            leaders.sort_by_cached_key(|(_, connection)| connection.round_trip());
+            if leaders.len() > NEAREST_REGIONS {
+                let selected = NEAREST_REGIONS + self.probes % (leaders.len() - NEAREST_REGIONS);
+                leaders.swap(NEAREST_REGIONS, selected);
+            }
+            for (link, connection) in leaders.into_iter().take(NEAREST_REGIONS + 1) {
                 let node = (connection.peer().region, connection.peer().node);
                 let request = requests
                     .entry(node)
                     .or_insert_with(|| (ChunkSource::Link(connection), Vec::new()));
-                request.1.extend_from_slice(&ids);
+                // Without the row, the region's copy of a chunk may be garbage.
+                let applied = link.watermark(partition);
+                let referenced = pieces.iter().filter(|piece| applied.covers(&piece.dot));
+                request.1.extend(referenced.map(|piece| piece.id));
             }
         }
+        requests.retain(|_, (_, ids)| !ids.is_empty());
         requests.into_values().collect()
     }
 }

@@ -1,52 +1,111 @@
-//! Measures the local commits that no other region has acknowledged. They contain records, object
-//! metadata and the data of small objects.
+//! Measures the commits that no other region has. They contain records, object metadata and the
+//! data of small objects.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use super::Pass;
+use super::pass::{Pass, Queue, QueueContents};
+use super::write_lazily;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
-use crate::model::hlc::Hlc;
+use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::PartitionId;
-use crate::model::record::Version;
 use crate::model::vector::Dot;
-use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::partition::{ReadError, commits_from, read_value};
+use crate::model::witnesses::{WitnessReport, Witnesses};
+use crate::ports::clock::Clock as _;
+use crate::ports::store::{Family, Store};
+use crate::storage::Database;
+use crate::storage::partition::{ReadError, commits_from, scan};
 use crate::supervision::Failure;
-use crate::wire::keys::exposure::{ACKNOWLEDGED, Acknowledged, decode_acknowledged, encode_acknowledged};
+use crate::wire::keys::exposure::{decode_witnesses, encode_witnesses, witnesses_key};
+use crate::wire::keys::row::RowKey;
+use crate::wire::keys::usage::UsageKey;
+use crate::wire::values::decode_usage;
 
-/// Log bytes that a pass reads per partition. The size of a longer backlog is extrapolated.
+/// Bytes that a pass reads per partition and origin. The size of a longer backlog is extrapolated.
 const SAMPLE_BYTES: u64 = 32 * 1024;
 
-/// The unacknowledged changes of one incarnation in one partition.
+/// The unreplicated changes of one incarnation in one partition.
+#[derive(Clone, Copy)]
 struct Gap {
     partition: PartitionId,
-    first: Dot,
-    changes: u64,
+    first: u64,
+    last: Dot,
 }
 
 impl Gap {
-    /// Returns the size of the changes, and the timestamp of the oldest change that is in the log.
-    fn sample(&self, store: &dyn Store) -> Result<(u64, Option<Hlc>), ReadError> {
+    fn changes(&self) -> u64 {
+        self.last.seq - self.first + 1
+    }
+
+    fn measure(&self, store: &dyn Store) -> Result<QueueContents, ReadError> {
         let mut oldest = None;
         let mut bytes: u64 = 0;
         let mut changes: u64 = 0;
-        commits_from(store, self.partition, self.first, |entry| {
+        let first = Dot {
+            seq: self.first,
+            ..self.last
+        };
+        commits_from(store, self.partition, first, |entry| {
+            if entry.header.first_seq > self.first + changes {
+                return ControlFlow::Break(());
+            }
             oldest = oldest.or(Some(entry.header.hlc));
             bytes += entry.commit.len() as u64;
             changes += entry.header.changes;
-            if bytes >= SAMPLE_BYTES || changes >= self.changes {
+            if bytes >= SAMPLE_BYTES || changes >= self.changes() {
                 return ControlFlow::Break(());
             }
             ControlFlow::Continue(())
         })?;
-        Ok((bytes.saturating_mul(self.changes) / changes.max(1), oldest))
+        let bytes = match bytes.saturating_mul(self.changes()).checked_div(changes) {
+            Some(bytes) => bytes,
+            None => self.estimate_from_rows(store)?,
+        };
+        Ok(QueueContents {
+            bytes,
+            first: self.first,
+            last: self.last.seq,
+            oldest: oldest.unwrap_or(Hlc::ZERO),
+        })
+    }
+
+    /// Estimates the size of changes that are no longer in the log.
+    fn estimate_from_rows(&self, store: &dyn Store) -> Result<u64, ReadError> {
+        let mut bytes: u64 = 0;
+        let mut rows: u64 = 0;
+        scan(
+            store,
+            Family::Rows,
+            &RowKey::partition_range(self.partition),
+            |key, value| {
+                bytes += (key.len() + value.len()) as u64;
+                rows += 1;
+                if bytes >= SAMPLE_BYTES {
+                    return Ok(ControlFlow::Break(()));
+                }
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
+        let mut records: u64 = 0;
+        scan(
+            store,
+            Family::Meta,
+            &UsageKey::partition_range(self.partition),
+            |_, value| {
+                records = records.saturating_add(decode_usage(value)?.records);
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
+        Ok(bytes.saturating_mul(self.changes().min(records.max(rows))) / rows.max(1))
     }
 }
 
+/// Maintains the [`Witnesses`] of all partitions, and measures the changes that they do not cover.
 #[derive(Default)]
 pub(super) struct RecordMeter {
-    /// `None` until it is loaded. Stored, because an isolated node has no watermarks after a restart.
-    acknowledged: Option<Acknowledged>,
+    pub(super) witnesses: BTreeMap<PartitionId, Witnesses>,
+    /// The stored value of `witnesses`, or `None` until it is loaded.
+    stored: Option<BTreeMap<PartitionId, Witnesses>>,
     /// The gaps that the previous pass reported, with their sizes.
     reported: Vec<(Gap, u64)>,
     /// Total size of the reported changes that have since been acknowledged.
@@ -54,86 +113,130 @@ pub(super) struct RecordMeter {
 }
 
 impl RecordMeter {
+    pub(super) async fn load(&mut self, replicator: &ChunkReplicator) -> Result<(), Failure> {
+        if self.stored.is_some() {
+            return Ok(());
+        }
+        let partitions: Vec<PartitionId> = replicator.local_chunks.partitions.ids().collect();
+        let loading = replicator.database.run(move |store| {
+            let mut stored: BTreeMap<PartitionId, Witnesses> = BTreeMap::new();
+            for partition in partitions {
+                if let Some(bytes) = store.get(Family::Chunks, &witnesses_key(partition))? {
+                    // A corrupt value causes a verification of the rows.
+                    stored.insert(partition, decode_witnesses(&bytes).unwrap_or_default());
+                }
+            }
+            Ok::<_, ReadError>(stored)
+        });
+        self.witnesses = loading.await??;
+        self.stored = Some(self.witnesses.clone());
+        Ok(())
+    }
+
+    /// Stores the witnesses that have changed, and returns whether there were any. If the write is
+    /// lost, the same reports cause the same change after a restart.
+    pub(super) fn save(&mut self, database: &Database) -> bool {
+        let mut stored = self.stored.replace(self.witnesses.clone()).unwrap_or_default();
+        let mut changes = Vec::new();
+        for (partition, witnesses) in &self.witnesses {
+            if stored.remove(partition).as_ref() != Some(witnesses) {
+                changes.push((
+                    witnesses_key(*partition).to_vec(),
+                    Some(encode_witnesses(witnesses)),
+                ));
+            }
+        }
+        changes.extend(
+            stored
+                .keys()
+                .map(|partition| (witnesses_key(*partition).to_vec(), None)),
+        );
+        let has_changed = !changes.is_empty();
+        write_lazily(database, changes.into_iter());
+        has_changed
+    }
+
+    pub(super) fn verified_at(&self, partition: PartitionId) -> Option<WallTime> {
+        self.witnesses.get(&partition)?.verified_at
+    }
+
+    /// Applies the other regions' reports. Returns the partitions of which a copy may have been lost.
+    pub(super) fn update_witnesses(&mut self, replicator: &ChunkReplicator) -> Vec<PartitionId> {
+        let local = &replicator.local_chunks;
+        let now = local.clock.tick();
+        let timeout_ms = local.peers.timeout_ms();
+        let mut regions = Vec::new();
+        for peer in local.peers.iter() {
+            let is_complete = peer
+                .links()
+                .iter()
+                .all(|link| link.is_up() && link.is_reachable(now, timeout_ms));
+            regions.push((peer, is_complete));
+        }
+        let mut lost = Vec::new();
+        for partition in local.partitions.ids() {
+            let forked = local.partitions.read(partition, |view| view.forked_from.clone());
+            let mut reports = BTreeMap::new();
+            for (peer, is_complete) in &regions {
+                let applied = peer.current_watermark(partition, now, timeout_ms);
+                let report = WitnessReport {
+                    incarnation: peer.incarnation(partition),
+                    applied: applied.unwrap_or_default(),
+                    is_complete: *is_complete,
+                };
+                reports.insert(peer.region(), report);
+            }
+            // A forked region has different changes under the same sequence numbers.
+            reports.retain(|region, _| !forked.contains(region));
+            if self.witnesses.entry(partition).or_default().update(&reports) {
+                lost.push(partition);
+                let mut state = local.chunks.exposure();
+                state.witnesses.remove(&partition);
+                state.measured.remove(&partition);
+            }
+        }
+        lost
+    }
+
     pub(super) async fn measure(
         &mut self,
         replicator: &ChunkReplicator,
         pass: &mut Pass,
     ) -> Result<(), Failure> {
-        if replicator.peers.is_empty() {
-            return Ok(());
-        }
-        let database = &replicator.database;
-        if self.acknowledged.is_none() {
-            let loading =
-                database.run(|store| read_value(store, Family::Chunks, &ACKNOWLEDGED, decode_acknowledged));
-            self.acknowledged = loading.await??;
-        }
-        let acknowledged = self.acknowledged.get_or_insert_default();
-        let gaps = find_gaps(replicator, acknowledged);
         for (gap, bytes) in self.reported.drain(..) {
-            let through = acknowledged
-                .get(&gap.partition)
-                .map_or(0, |vector| vector.get(&gap.first.replica));
-            let confirmed = (through + 1).saturating_sub(gap.first.seq).min(gap.changes);
-            self.confirmed_bytes += bytes.saturating_mul(confirmed) / gap.changes;
+            let witnesses = self.witnesses.get(&gap.partition);
+            let through = witnesses.map_or(0, |witnesses| witnesses.replicated_through(gap.last));
+            self.confirmed_bytes +=
+                bytes.saturating_mul((through + 1).saturating_sub(gap.first)) / gap.changes();
         }
+        let gaps = self.find_gaps(replicator, pass);
         for gap in gaps {
-            let sampling = database.run(move |store| gap.sample(store).map(|sample| (gap, sample)));
-            let (gap, (bytes, oldest)) = sampling.await??;
-            let written = Version {
-                hlc: oldest.unwrap_or_default(),
-                region: gap.first.replica.region,
-            };
-            if let Some(age_ms) = pass.hold(gap.partition, written)
-                && oldest.is_some()
-            {
-                pass.report.outgoing.include(bytes, age_ms);
-                self.reported.push((gap, bytes));
+            let contents = replicator.database.run(move |store| gap.measure(store)).await??;
+            if pass.led.contains(&gap.partition) {
+                self.reported.push((gap, contents.bytes));
             }
+            pass.queues
+                .insert((gap.partition, Queue::Records(gap.last.replica)), contents);
         }
         Ok(())
     }
-}
 
-/// Advances and stores `acknowledged`, and returns the local changes that it does not cover.
-fn find_gaps(replicator: &ChunkReplicator, acknowledged: &mut Acknowledged) -> Vec<Gap> {
-    let partitions = &replicator.local_chunks.partitions;
-    let mut gaps = Vec::new();
-    let mut has_advanced = false;
-    for partition in partitions.ids() {
-        let applied = partitions.read(partition, |view| view.vector.clone());
-        let known = acknowledged.entry(partition).or_default();
-        for Dot { replica, seq } in applied.iter() {
-            let before = known.get(&replica);
-            if replica.region != replicator.identity.region || seq <= before {
-                continue;
-            }
-            let watermarks = replicator
-                .peers
-                .iter()
-                .map(|peer| peer.watermark(partition).get(&replica));
-            let through = watermarks.fold(before, u64::max).min(seq);
-            if through > before {
-                known.advance(replica, through);
-                has_advanced = true;
-            }
-            if through < seq {
-                gaps.push(Gap {
-                    partition,
-                    first: Dot {
-                        replica,
-                        seq: through + 1,
-                    },
-                    changes: seq - through,
-                });
+    fn find_gaps(&self, replicator: &ChunkReplicator, pass: &Pass) -> Vec<Gap> {
+        let partitions = &replicator.local_chunks.partitions;
+        let mut gaps = Vec::new();
+        for (&partition, witnesses) in self.witnesses.iter().filter(|(id, _)| pass.covers(**id)) {
+            let applied = partitions.read(partition, |view| view.vector.clone());
+            for last in applied.iter() {
+                let first = witnesses.replicated_through(last) + 1;
+                if first <= last.seq {
+                    gaps.push(Gap {
+                        partition,
+                        first,
+                        last,
+                    });
+                }
             }
         }
+        gaps
     }
-    if has_advanced {
-        let mut set = WriteSet::new();
-        set.put(Family::Chunks, &ACKNOWLEDGED, &encode_acknowledged(acknowledged));
-        // A lost write only overstates the exposure after a restart.
-        drop(replicator.database.submit(set, Durability::Deferred));
-    }
-    gaps
 }

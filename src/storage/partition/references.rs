@@ -27,18 +27,15 @@ pub(super) fn update_references(
     after: Option<&Row>,
 ) -> Vec<ChunkId> {
     let [old_versions, versions] = [before, after].map(|row| row.map(chunked_versions).unwrap_or_default());
-    for written in old_versions.keys() {
-        if !versions.contains_key(written) {
-            set.delete(Family::Chunks, &Unconfirmed::key(partition, *written));
+    for &(hlc, dot) in old_versions.keys() {
+        if !versions.contains_key(&(hlc, dot)) {
+            set.delete(Family::Chunks, &Unconfirmed::key_of(partition, hlc, dot));
         }
     }
-    for (written, data) in versions {
-        if !old_versions.contains_key(&written) {
-            set.put(
-                Family::Chunks,
-                &Unconfirmed::key(partition, written),
-                &Unconfirmed::value(data),
-            );
+    for ((hlc, dot), data) in versions {
+        if !old_versions.contains_key(&(hlc, dot)) {
+            let key = Unconfirmed::key_of(partition, hlc, dot);
+            set.put(Family::Chunks, &key, &Unconfirmed::value_of(dot, data));
         }
     }
     let [old_manifests, manifests] = [before, after].map(|row| row.map(manifests_of).unwrap_or_default());

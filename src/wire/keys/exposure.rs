@@ -1,39 +1,37 @@
 //! Keys and values that track replication to a second region (decision 0111). They belong to the
 //! chunk index, are local to a node, and are ignored by earlier versions.
 
-use std::collections::BTreeMap;
-
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::object::ObjectBytes;
-use crate::model::record::Version;
-use crate::model::vector::VersionVector;
+use crate::model::vector::Dot;
+use crate::model::witnesses::Witnesses;
 use crate::wire::codec::{self, DecodeError};
 use crate::wire::keys::KeyReader;
 use crate::wire::keys::row::KeyRange;
 
 const UNCONFIRMED_TAG: u8 = 0x21;
-const ACKNOWLEDGED_TAG: u8 = 0x22;
+const WITNESSES_TAG: u8 = 0x22;
 const VALUE_FORMAT: u8 = 1;
 const MARKER: &str = "a replication marker";
 
-/// Key of the [`Acknowledged`] changes.
-pub const ACKNOWLEDGED: [u8; 1] = [ACKNOWLEDGED_TAG];
-
-/// The local changes that at least one other region has acknowledged.
-pub type Acknowledged = BTreeMap<PartitionId, VersionVector>;
-
 #[must_use]
-pub fn encode_acknowledged(acknowledged: &Acknowledged) -> Vec<u8> {
-    codec::encode_versioned(VALUE_FORMAT, acknowledged)
+pub fn witnesses_key(partition: PartitionId) -> [u8; 3] {
+    let [high, low] = partition.0.to_be_bytes();
+    [WITNESSES_TAG, high, low]
 }
 
-/// Decodes the output of [`encode_acknowledged`].
+#[must_use]
+pub fn encode_witnesses(witnesses: &Witnesses) -> Vec<u8> {
+    codec::encode_versioned(VALUE_FORMAT, witnesses)
+}
+
+/// Decodes the output of [`encode_witnesses`].
 ///
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
-pub fn decode_acknowledged(bytes: &[u8]) -> Result<Acknowledged, DecodeError> {
-    codec::decode_versioned("the acknowledged changes", VALUE_FORMAT, bytes)
+pub fn decode_witnesses(bytes: &[u8]) -> Result<Witnesses, DecodeError> {
+    codec::decode_versioned("the witnesses of a partition", VALUE_FORMAT, bytes)
 }
 
 /// Marks a version or upload part whose data is not yet known to be both on this node and in another
@@ -41,23 +39,31 @@ pub fn decode_acknowledged(bytes: &[u8]) -> Result<Acknowledged, DecodeError> {
 #[derive(Debug)]
 pub struct Unconfirmed {
     pub partition: PartitionId,
-    pub written: Version,
+    pub hlc: Hlc,
+    /// The change that wrote the version. Restored versions can share a timestamp.
+    pub dot: Dot,
     pub data: ObjectBytes,
 }
 
 impl Unconfirmed {
     #[must_use]
-    pub fn key(partition: PartitionId, written: Version) -> Vec<u8> {
+    pub fn key_of(partition: PartitionId, hlc: Hlc, dot: Dot) -> Vec<u8> {
         let mut key = vec![UNCONFIRMED_TAG];
-        key.extend_from_slice(&written.hlc.0.to_be_bytes());
+        key.extend_from_slice(&hlc.0.to_be_bytes());
         key.extend_from_slice(&partition.0.to_be_bytes());
-        key.extend_from_slice(written.region.as_str().as_bytes());
+        key.extend_from_slice(&dot.seq.to_be_bytes());
+        key.extend_from_slice(dot.replica.region.as_str().as_bytes());
         key
     }
 
     #[must_use]
-    pub fn value(data: &ObjectBytes) -> Vec<u8> {
-        codec::encode_versioned(VALUE_FORMAT, data)
+    pub fn key(&self) -> Vec<u8> {
+        Self::key_of(self.partition, self.hlc, self.dot)
+    }
+
+    #[must_use]
+    pub fn value_of(dot: Dot, data: &ObjectBytes) -> Vec<u8> {
+        codec::encode_versioned(VALUE_FORMAT, &(dot, data))
     }
 
     /// Returns the range of the markers that follow `last`, or of all markers.
@@ -65,13 +71,13 @@ impl Unconfirmed {
     pub fn range_after(last: Option<&Self>) -> KeyRange {
         let mut range = KeyRange::from_prefix(vec![UNCONFIRMED_TAG]);
         if let Some(last) = last {
-            range.from = Self::key(last.partition, last.written);
+            range.from = last.key();
             range.from.push(0);
         }
         range
     }
 
-    /// Decodes the outputs of [`Self::key`] and [`Self::value`].
+    /// Decodes the outputs of [`Self::key_of`] and [`Self::value_of`].
     ///
     /// # Errors
     /// [`DecodeError`] if the input is malformed.
@@ -80,14 +86,12 @@ impl Unconfirmed {
         reader.tag(UNCONFIRMED_TAG)?;
         let hlc = Hlc(reader.u64()?);
         let partition = PartitionId(reader.u16()?);
-        let region = reader
-            .remaining_text()?
-            .parse()
-            .map_err(|_| reader.error("its region is not valid"))?;
+        let (dot, data): (Dot, ObjectBytes) = codec::decode_versioned(MARKER, VALUE_FORMAT, value)?;
         Ok(Self {
             partition,
-            written: Version { hlc, region },
-            data: codec::decode_versioned(MARKER, VALUE_FORMAT, value)?,
+            hlc,
+            dot,
+            data,
         })
     }
 }

@@ -102,8 +102,14 @@ impl RowKey {
     /// Returns the range of a bucket's object rows in a partition.
     #[must_use]
     pub fn objects_range(partition: PartitionId, bucket: &Namespace) -> KeyRange {
-        let mut prefix = Self::namespace_range(partition, bucket).from;
-        prefix.push(RecordType::Object.tag());
+        Self::type_range(partition, bucket, RecordType::Object)
+    }
+
+    /// Returns the range of a namespace's rows of one type in a partition.
+    #[must_use]
+    pub fn type_range(partition: PartitionId, namespace: &Namespace, record_type: RecordType) -> KeyRange {
+        let mut prefix = Self::namespace_range(partition, namespace).from;
+        prefix.push(record_type.tag());
         KeyRange::from_prefix(prefix)
     }
 

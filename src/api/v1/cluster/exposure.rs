@@ -1,5 +1,7 @@
 //! The part of the status that describes the data in only one region (decision 0111).
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -19,7 +21,8 @@ pub(crate) struct Exposure {
     pub(crate) outgoing: PendingData,
     /// Object data that this region has yet to fetch for the objects that it lists.
     pub(crate) incoming: PendingData,
-    /// Number of partitions that are not included, because no leader has reported them.
+    /// Number of partitions that are not fully included, because they have no leader or are being
+    /// resynced or verified.
     pub(crate) unmeasured_partitions: usize,
     /// Whether the figures include every change that the region has applied.
     pub(crate) is_current: bool,
@@ -50,8 +53,8 @@ impl From<TransferBacklog> for PendingData {
 }
 
 impl Exposure {
-    pub(super) fn new(report: &ExposureReport, partitions: u16) -> Self {
-        let unmeasured_partitions = usize::from(partitions).saturating_sub(report.replicated.len());
+    pub(super) fn new(report: &ExposureReport) -> Self {
+        let unmeasured_partitions: usize = report.unmeasured.values().map(BTreeSet::len).sum();
         Self {
             outgoing: report.outgoing.into(),
             incoming: report.incoming.into(),
@@ -79,6 +82,9 @@ pub(super) async fn fetch(
             .await;
     match response {
         Ok(Some((_, Ok(report)))) => Some(report),
-        _ => Some(ExposureReport::default()),
+        _ => Some(ExposureReport {
+            unmeasured: [(String::new(), api.identity.partitions.ids().collect())].into(),
+            ..ExposureReport::default()
+        }),
     }
 }

@@ -180,7 +180,7 @@ impl Status {
             let data_lag_ms = peer.region.parse().map_or(0, |region| report.lag_behind(region));
             peer.lag_ms = peer.lag_ms.max(data_lag_ms);
         }
-        self.exposure = Some(Exposure::new(report, self.partitions));
+        self.exposure = Some(Exposure::new(report));
     }
 
     /// Adds the report, whose problems replace the health reasons that repeat them.

@@ -148,7 +148,12 @@ impl ChunkPuller {
     }
 
     /// Requests chunks from their common source after `delay`, and stores them. `pulls` is not empty.
-    pub(super) async fn download(self: Arc<Self>, mut pulls: Vec<Pull>, delay: Duration) -> Download {
+    pub(super) async fn download(
+        self: Arc<Self>,
+        mut pulls: Vec<Pull>,
+        delay: Duration,
+        priority: Priority,
+    ) -> Download {
         let source = pulls[0].source().clone();
         let mut download = Download {
             node: source.node(),
@@ -168,7 +173,7 @@ impl ChunkPuller {
                 }
                 return download;
             }
-            received = self.replicator.get_chunks(&source, &ids, Priority::Background) => received,
+            received = self.replicator.get_chunks(&source, &ids, priority) => received,
         };
         let received = received.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to fetch chunks from a node");

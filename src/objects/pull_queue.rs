@@ -10,6 +10,12 @@ use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::model::tick::Tick;
 use crate::model::transfer_window::TransferWindow;
+use crate::ports::link::Priority;
+
+/// Duration of a failed request that indicates starvation. A lost connection fails a request sooner.
+const STARVATION: Duration = Duration::from_secs(30);
+/// Time for which starved pulls share the link with clients. Equals the timeout of a starved request.
+const PROMOTION: Duration = Duration::from_secs(60);
 
 /// The sources that this node may use for some chunks of a partition.
 pub(super) struct PullPlan {
@@ -74,6 +80,7 @@ pub(super) struct PullQueue {
     pub(super) delivered_at: Option<Tick>,
     /// Number of chunks that are expected to fit in a response. References do not include sizes.
     chunks_per_response: usize,
+    promoted_until: Tick,
 }
 
 impl PullQueue {
@@ -104,6 +111,24 @@ impl PullQueue {
         Some(self.waiting.drain(..count).collect())
     }
 
+    /// Returns the priority of new requests. Priorities are strict, so continuous transfers for clients
+    /// would otherwise stop replication.
+    pub(super) fn priority(&self, now: Tick) -> Priority {
+        if now < self.promoted_until {
+            Priority::Foreground
+        } else {
+            Priority::Background
+        }
+    }
+
+    /// Records a request that ended without chunks after `duration`.
+    pub(super) fn on_aborted(&mut self, duration: Duration, now: Tick) {
+        self.window.on_aborted(duration);
+        if duration >= STARVATION {
+            self.promoted_until = now.plus(PROMOTION);
+        }
+    }
+
     /// Records a response with chunks of `average_bytes` that took `duration`.
     pub(super) fn on_delivered(&mut self, average_bytes: usize, duration: Duration, now: Tick) {
         self.chunks_per_response = limits::CHUNK_BYTES_MAX / average_bytes.max(1);
@@ -124,6 +149,17 @@ mod tests {
             is_restricted: false,
             is_bypass,
         })
+    }
+
+    #[test]
+    fn starved_pulls_are_promoted_temporarily() {
+        let mut queue = PullQueue::default();
+        let now = Tick::default();
+        queue.on_aborted(STARVATION / 2, now);
+        assert_eq!(queue.priority(now), Priority::Background);
+        queue.on_aborted(STARVATION, now);
+        assert_eq!(queue.priority(now), Priority::Foreground);
+        assert_eq!(queue.priority(now.plus(PROMOTION)), Priority::Background);
     }
 
     #[test]

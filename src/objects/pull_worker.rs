@@ -178,7 +178,7 @@ impl PullWorker {
         if let Some(average_bytes) = download.average_bytes {
             queue.on_delivered(average_bytes, download.duration, now);
         } else {
-            queue.window.on_aborted(download.duration);
+            queue.on_aborted(download.duration, now);
         }
         for pull in download.remaining.into_iter().rev() {
             queue.waiting.push_front(pull);
@@ -206,9 +206,10 @@ impl PullWorker {
         let limit = (limits::PULLS_MAX / busy.max(1)).max(transfer_window::SIZE_INITIAL);
         for queue in self.queues.values_mut() {
             while let Some(pulls) = queue.next_request(limit) {
-                let delay = queue.window.schedule(self.puller.clock.tick());
+                let now = self.puller.clock.tick();
+                let delay = queue.window.schedule(now);
                 self.downloads
-                    .spawn(Arc::clone(&self.puller).download(pulls, delay));
+                    .spawn(Arc::clone(&self.puller).download(pulls, delay, queue.priority(now)));
             }
         }
     }

@@ -365,8 +365,8 @@ fn belongs_to_partition(family: Family, key: &[u8]) -> bool {
         Family::Raft => key == raft::applied(PARTITION),
         // Rows staged for a join.
         Family::Staging => key[..2] == prefix && key[2] == 3,
-        // Chunks belong to the node rather than to a partition.
-        Family::Chunks => false,
+        // Chunks belong to the node, but replication markers follow their rows.
+        Family::Chunks => key[0] == 0x21 && key[9..11] == prefix,
         // Each node builds its own search indexes.
         Family::Search => false,
         Family::Packs => PARTITION.0 == 0,

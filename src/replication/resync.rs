@@ -308,7 +308,8 @@ impl Resyncer {
     /// Returns the number of concurrent transfers. Below feature level 3, each transfer can occupy a
     /// stream's whole receive window.
     fn transfers_max(&self) -> usize {
-        if self.surveyor.peers.levels.active() >= FeatureLevel::V3 {
+        // A new node starts its resync before it has activated the level of its cluster.
+        if self.surveyor.peers.levels.state().required >= FeatureLevel::V3 {
             limits::RESYNCS_MAX
         } else {
             limits::RESYNC_MERGES_MAX

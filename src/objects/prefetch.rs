@@ -91,7 +91,9 @@ impl Prefetcher {
                 window.lock().on_aborted(started_at.elapsed());
                 return None;
             };
-            window.lock().on_completed(started_at.elapsed());
+            // A hub receives a whole chunk before it responds, so each link needs a full window.
+            let duration = started_at.elapsed() / replicas.hops(partition);
+            window.lock().on_completed(duration);
             Some((bytes, permit))
         }))
     }

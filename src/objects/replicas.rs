@@ -95,6 +95,12 @@ impl ChunkReplicas {
         self.local_chunks.read_local_chunk(id).await
     }
 
+    /// Estimates the number of links that a remote chunk crosses.
+    pub(super) fn hops(&self, partition: PartitionId) -> u32 {
+        let sources = self.replicator.chunk_sources(partition, true);
+        1 + u32::from(sources.iter().any(|source| self.replicator.is_behind_hub(source)))
+    }
+
     pub(super) fn now(&self) -> Tick {
         self.local_chunks.clock.tick()
     }

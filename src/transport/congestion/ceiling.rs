@@ -11,7 +11,9 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// Delay that indicates a queue. Exceeds the 2 ms bursts of quinn's pacer.
-const QUEUE_MIN: Duration = Duration::from_millis(3);
+pub(super) const QUEUE_MIN: Duration = Duration::from_millis(3);
+/// Longest time for which a busy receiver typically delays packets.
+const STALL_MAX: Duration = Duration::from_millis(40);
 /// Time between two retained delay samples.
 const SAMPLE_SPACING: Duration = Duration::from_millis(1);
 /// Number of retained samples. Covers the eighth of a round trip that quinn waits for a late packet.
@@ -82,9 +84,8 @@ impl Ceiling {
             return;
         };
         if queue < QUEUE_MIN {
-            self.claim_bytes = f64::INFINITY;
-            self.ignored_until = now + LOSSY_PERIOD;
-        } else if sent > self.ignored_until {
+            self.lift(now + LOSSY_PERIOD);
+        } else if sent > self.ignored_until && self.has_standing_queue(sent) {
             let used_bytes = self.bytes().min(window_bytes as f64);
             self.spare_bytes = SPARE_BACKOFF * used_bytes;
             self.claim_bytes = CLAIM_BACKOFF * self.claim_bytes.min(used_bytes);
@@ -93,6 +94,18 @@ impl Ceiling {
             // The window takes part of a round trip to shrink.
             self.ignored_until = now + (now - sent) / 2;
         }
+    }
+
+    /// Removes the ceiling, and ignores the overflows of packets sent before `until`.
+    pub(super) fn lift(&mut self, until: Instant) {
+        self.claim_bytes = f64::INFINITY;
+        self.ignored_until = self.ignored_until.max(until);
+    }
+
+    /// Distinguishes a full link from a receiver that briefly did not read its socket.
+    fn has_standing_queue(&self, sent: Instant) -> bool {
+        let mut recent = self.samples.iter().filter(|(time, _)| sent - *time < STALL_MAX);
+        recent.all(|(_, queue)| *queue >= QUEUE_MIN)
     }
 
     /// Completes a busy round whose lowest round-trip time was `rtt`.

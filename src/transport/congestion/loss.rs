@@ -5,11 +5,13 @@
 use super::window::PACKET_BYTES;
 
 /// Lost bytes per delivered byte that are tolerated on any path.
-const TOLERANCE_MIN: f64 = 0.05;
+const TOLERANCE_MIN: f64 = 0.06;
 /// Highest tolerance, which also applies until the path's own loss has been measured.
 const TOLERANCE_MAX: f64 = 0.25;
 /// Loss beyond the tolerance that counts as heavy. Fewer packets are often lost by chance.
 const HEAVY_BYTES: f64 = 16.0 * PACKET_BYTES as f64;
+/// Number of rounds whose unused tolerance is saved. A busy receiver drops packets in bursts.
+const CREDIT_ROUNDS: f64 = 16.0;
 /// Smallest sample from which the path's own loss is estimated.
 const SAMPLE_BYTES_MIN: u64 = 64 * PACKET_BYTES;
 
@@ -33,8 +35,7 @@ impl Loss {
     }
 
     pub(super) fn on_ack(&mut self, bytes: u64, window_bytes: u64) {
-        // Losses are reported in bursts, so the deliveries of half a round count in advance.
-        let credit_bytes = self.tolerance * window_bytes as f64 / 2.0;
+        let credit_bytes = CREDIT_ROUNDS * self.tolerance * window_bytes as f64;
         self.excess_bytes = (self.excess_bytes - self.tolerance * bytes as f64).max(-credit_bytes);
     }
 

@@ -1,11 +1,14 @@
 //! A bottleneck link in virtual time, with senders that are paced as in quinn.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::window::{Ack, Window};
 
 const PACKET_BYTES: u64 = 1_450;
+/// Capacity of a socket buffer under the default limit of Linux.
+const SOCKET_PACKETS: usize = 185;
 const TICK: Duration = Duration::from_millis(1);
 
 enum Control {
@@ -47,6 +50,7 @@ impl Flow {
     }
 
     fn try_send(&mut self, now: Instant, is_idle: bool) -> bool {
+        let is_idle = is_idle && matches!(self.control, Control::Atoll(_));
         self.app_limited = is_idle;
         let limit = if is_idle { PACKET_BYTES } else { self.window() };
         let is_blocked =
@@ -135,10 +139,15 @@ pub(super) struct Path {
     pub(super) buffer: Duration,
     /// Senders run only once in this many milliseconds, as on a busy CPU.
     pub(super) wake_interval_ms: u64,
-    /// Whether senders have only one packet to send per round trip.
+    /// Whether Atoll's senders have only one packet to send per round trip.
     pub(super) is_idle: bool,
     /// Whether the buffer is a token bucket, which drops excess packets but delays none.
     pub(super) is_policed: bool,
+    /// Mean time for which the receiver does not read its socket, which happens a quarter of the time.
+    pub(super) receiver_stall: Duration,
+    stall: Range<Instant>,
+    /// Times at which the packets in the receiver's socket buffer are read.
+    socket: VecDeque<Instant>,
     loss: f64,
     epoch: Instant,
     now: Instant,
@@ -161,6 +170,9 @@ impl Path {
             wake_interval_ms: 1,
             is_idle: false,
             is_policed: false,
+            receiver_stall: Duration::ZERO,
+            stall: now..now,
+            socket: VecDeque::new(),
             loss,
             epoch: now,
             now,
@@ -247,15 +259,44 @@ impl Path {
                 } else {
                     self.busy_until
                 };
+                let is_lost = is_lost || !self.receive(departure);
                 let delay = if is_lost { self.rtt * 9 / 8 } else { self.rtt };
                 self.packets[usize::from(is_lost)].push_back(Packet {
                     flow,
                     sent: self.now,
-                    feedback: departure + delay,
+                    feedback: self.socket.back().copied().unwrap_or(departure) + delay,
                     is_lost,
                 });
             }
         }
+    }
+
+    /// Returns whether the socket buffer has room for a packet.
+    fn receive(&mut self, arrival: Instant) -> bool {
+        if self.receiver_stall.is_zero() {
+            return true;
+        }
+        while self.stall.end < arrival {
+            let start = self.stall.end + self.receiver_stall * 3;
+            let factor = -(1.0 - self.next_random()).ln();
+            self.stall = start..start + self.receiver_stall.mul_f64(factor);
+        }
+        let read_count = self.socket.partition_point(|read| *read <= arrival);
+        self.socket.drain(..read_count);
+        if self.socket.len() == SOCKET_PACKETS {
+            return false;
+        }
+        let awake = if self.stall.contains(&arrival) {
+            self.stall.end
+        } else {
+            arrival
+        };
+        let read = self
+            .socket
+            .back()
+            .map_or(awake, |last| awake.max(*last + TICK / 40));
+        self.socket.push_back(read);
+        true
     }
 
     fn packet_seconds(&self) -> f64 {

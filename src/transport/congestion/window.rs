@@ -16,7 +16,7 @@
 use std::time::{Duration, Instant};
 
 use super::bandwidth::Bandwidth;
-use super::ceiling::Ceiling;
+use super::ceiling::{Ceiling, QUEUE_MIN};
 use super::loss::Loss;
 
 /// Approximate size of a full packet.
@@ -43,6 +43,9 @@ const RECOVERY_STEP: f64 = 0.02;
 
 /// Ratio of the round-trip time to its base that indicates a queue.
 const QUEUE_RATIO: f64 = 1.05;
+/// A drain that changes the round-trip time by less than this share shows that all of Atoll's
+/// connections together have less than a fifth of the link.
+const CROWDED_OUT_CHANGE: f64 = 0.1;
 
 /// Most that quinn sends between two checks of [`Window::may_skip_pacing`].
 const BATCH_BYTES: u64 = 10 * PACKET_BYTES;
@@ -109,6 +112,10 @@ pub(super) struct Window {
     bandwidth: Bandwidth,
     /// Lowest round-trip time since the start of the last completed drain.
     base_rtt: Duration,
+    /// Lowest round-trip time of the path.
+    lowest_rtt: Duration,
+    /// Lowest round-trip time of the last round before a drain.
+    loaded_rtt: Duration,
     round: Span,
     /// Lowest round-trip time of the previous round, as a multiple of `base_rtt`.
     delay_ratio: f64,
@@ -144,6 +151,8 @@ impl Window {
             gain: STARTUP_GAIN,
             bandwidth: Bandwidth::new(now),
             base_rtt: Duration::MAX,
+            lowest_rtt: Duration::MAX,
+            loaded_rtt: Duration::ZERO,
             round: Span::new(now),
             delay_ratio: 1.0,
             busy_rounds: 0,
@@ -176,6 +185,7 @@ impl Window {
 
     pub(super) fn on_ack(&mut self, ack: Ack) {
         self.base_rtt = self.base_rtt.min(ack.now - ack.sent);
+        self.lowest_rtt = self.lowest_rtt.min(self.base_rtt);
         self.round.record(ack);
         if ack.sent >= self.drain.start {
             self.drain.record(ack);
@@ -268,10 +278,7 @@ impl Window {
             self.finish_round(ack.now);
         }
         if ack.sent - self.drain.start > self.drain_duration() {
-            self.base_rtt = self.drain.min_rtt;
-            self.refilled = ack.now + (self.base_rtt * 5 / 2).min(DRAIN_INTERVAL / 4);
-            self.loss.on_drain(self.drain.acked_bytes, self.drain.lost_bytes);
-            self.drain = Span::new(ack.now + until_next_drain(ack.now - self.drain.start));
+            self.finish_drain(ack.now);
         }
         self.target_bytes = self.bytes_at(self.current_gain(ack.now));
         if !self.is_saturated() && self.gain >= CRUISE_GAIN {
@@ -279,9 +286,25 @@ impl Window {
         }
     }
 
+    fn finish_drain(&mut self, now: Instant) {
+        let next = Span::new(now + until_next_drain(now - self.drain.start));
+        let drain = std::mem::replace(&mut self.drain, next);
+        let has_foreign_queue = drain.min_rtt > self.lowest_rtt + QUEUE_MIN;
+        let change = drain.min_rtt.abs_diff(self.loaded_rtt);
+        if has_foreign_queue && change < self.loaded_rtt.mul_f64(CROWDED_OUT_CHANGE) {
+            self.ceiling.lift(next.start);
+        }
+        self.base_rtt = drain.min_rtt;
+        self.refilled = now + (self.base_rtt * 5 / 2).min(DRAIN_INTERVAL / 4);
+        self.loss.on_drain(drain.acked_bytes, drain.lost_bytes);
+    }
+
     fn finish_round(&mut self, now: Instant) {
         let round = std::mem::replace(&mut self.round, Span::new(now));
         self.busy_rounds = if round.is_busy() { self.busy_rounds + 1 } else { 0 };
+        if now < self.drain.start {
+            self.loaded_rtt = round.min_rtt;
+        }
         self.delay_ratio = round
             .min_rtt
             .div_duration_f64(self.base_rtt.max(Duration::from_micros(1)));

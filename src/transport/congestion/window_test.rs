@@ -44,9 +44,9 @@ fn shares_the_link_with_tcp() {
 fn policer_is_not_mistaken_for_random_loss() {
     let mut path = saturated(Path::new(100, 50.0, 0.0));
     path.is_policed = true;
-    path.run(3);
+    path.run(8);
     let outcome = path.run(10);
-    assert!(outcome.utilization() > 0.85 && outcome.loss < 0.1, "{outcome:?}");
+    assert!(outcome.utilization() > 0.85 && outcome.loss < 0.13, "{outcome:?}");
 }
 
 #[test]
@@ -99,4 +99,25 @@ fn resumes_at_full_rate_after_idle_period() {
         outcome.utilization() > 0.85 && outcome.loss < 0.001,
         "{outcome:?}"
     );
+}
+
+#[test]
+fn established_tcp_flow_does_not_starve_replication() {
+    let mut path = Path::new(100, 50.0, 0.0);
+    path.add_atoll();
+    path.is_idle = true;
+    path.run(1);
+    path.add_tcp(Tcp::Cubic);
+    path.run(2);
+    path.is_idle = false;
+    let outcome = path.run(30);
+    assert!(outcome.shares.iter().all(|share| *share > 0.15), "{outcome:?}");
+}
+
+#[test]
+fn overflowing_socket_buffer_is_not_mistaken_for_congestion() {
+    let mut path = Path::new(100, 300.0, 0.0);
+    path.receiver_stall = Duration::from_millis(5);
+    let outcome = saturated(path).run(10);
+    assert!(outcome.utilization() > 0.8, "{outcome:?}");
 }

@@ -68,7 +68,7 @@ impl Load {
     }
 
     /// Returns whether the unacknowledged changes and bytes are both below `shares` times the limits
-    /// of one partition. The next batch may exceed the limits by up to its own size.
+    /// of one partition. The next read of the log may exceed the limits by its own size.
     fn is_under(&self, shares: usize) -> bool {
         self.changes < limits::UNACKED_CHANGES_MAX / limits::UNACKED_SHARES as u64 * shares as u64
             && self.bytes < limits::UNACKED_BYTES_MAX / limits::UNACKED_SHARES * shares
@@ -390,7 +390,14 @@ impl Outbox {
         if matches!(&share.hold, Some(Hold::Until(at)) if *at <= now) {
             share.hold = None;
         }
-        !share.is_unrouted && share.hold.is_none() && share.has_capacity()
+        share.has_capacity() && self.is_shipping(partition)
+    }
+
+    /// Returns whether a partition is routed to the peer and is not paused.
+    #[must_use]
+    pub fn is_shipping(&self, partition: PartitionId) -> bool {
+        let share = self.share(partition);
+        !share.is_unrouted && share.hold.is_none()
     }
 
     /// Returns how many more commits of a partition the peer can buffer, even if it has applied

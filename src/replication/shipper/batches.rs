@@ -19,7 +19,8 @@ use crate::ports::blocking::BlockingTaskError;
 use crate::ports::store::Store;
 use crate::replication::shipper::ShipperShared;
 use crate::storage::partition::{LogEntry, ReadError, commits_from};
-use crate::wire::messages::{Commits, TracedCommit};
+use crate::wire::batch::Packer;
+use crate::wire::messages::{Commits, Message, TracedCommit};
 
 /// Maximum number of changes to read directly on the async task. Reading this many takes a few
 /// tenths of a millisecond, and normal batches are smaller. A larger backlog is read on another
@@ -27,10 +28,10 @@ use crate::wire::messages::{Commits, TracedCommit};
 const INLINE_READ_CHANGES_MAX: u64 = 32;
 
 /// An encoded commit ready to ship.
-struct ReadyCommit {
+pub(super) struct ReadyCommit {
     last: Dot,
     changes: u64,
-    bytes: Bytes,
+    pub(super) bytes: Bytes,
 }
 
 /// Inclusive range of one replica's changes.
@@ -43,30 +44,75 @@ struct ChangeSpan {
 }
 
 /// Ranges to read from one partition's log.
-struct PartitionSpans {
+pub(super) struct PartitionSpans {
     partition: PartitionId,
     spans: Vec<ChangeSpan>,
     /// Number of further commits that the peer can accept.
     capacity: u64,
 }
 
+impl PartitionSpans {
+    pub(super) fn starts(&self) -> impl Iterator<Item = (PartitionId, Dot)> {
+        self.spans.iter().map(|span| (self.partition, span.first))
+    }
+
+    /// Removes `commits` from the ranges. Returns whether more commits may be read.
+    pub(super) fn advance(&mut self, commits: &[ReadyCommit]) -> bool {
+        for span in &mut self.spans {
+            let newest = commits
+                .iter()
+                .rfind(|commit| commit.last.replica == span.first.replica);
+            span.first.seq = newest.map_or(span.first.seq, |commit| commit.last.seq + 1);
+        }
+        self.spans.retain(|span| span.first.seq <= span.last_seq);
+        self.capacity = self.capacity.saturating_sub(commits.len() as u64);
+        self.capacity > 0 && !self.spans.is_empty()
+    }
+}
+
+/// An encoded batch.
+pub(super) struct Frame {
+    pub(super) bytes: Bytes,
+    /// Size before compression.
+    pub(super) plain_bytes: u64,
+}
+
+impl Frame {
+    pub(super) fn pack(packer: &mut Packer, commits: Commits) -> Self {
+        let batch = packer.pack(commits);
+        let plain_bytes = batch.plain_bytes();
+        let bytes = Message::Batch(batch).encode();
+        Self {
+            plain_bytes: plain_bytes.map_or(bytes.len() as u64, u64::from),
+            bytes,
+        }
+    }
+}
+
 /// Result of reading one partition's log.
-enum ReadOutcome {
+pub(super) enum ReadOutcome {
     Commits(Vec<ReadyCommit>),
     /// The log is missing the next change that the peer needs.
     Missing(Dot),
 }
 
-type ReadPart = (PartitionId, Result<ReadOutcome, ReadError>);
+pub(super) type ReadPart = (PartitionId, Result<ReadOutcome, ReadError>);
 
 /// Remaining capacity of a batch. One commit is always allowed, regardless of its size.
 #[derive(Clone, Copy)]
-struct BatchBudget {
+pub(super) struct BatchBudget {
     changes: u64,
     bytes: usize,
 }
 
 impl BatchBudget {
+    pub(super) fn new(shared: &ShipperShared) -> Self {
+        Self {
+            changes: shared.replication.batch_changes as u64,
+            bytes: limits::BATCH_BYTES_MAX,
+        }
+    }
+
     /// Appends `entry` to `commits` and deducts its size. Returns `false` if it does not fit.
     fn push(&mut self, entry: LogEntry, commits: &mut Vec<ReadyCommit>) -> bool {
         let (changes, bytes) = (entry.header.changes, entry.commit);
@@ -123,6 +169,29 @@ pub(super) async fn collect(
     now: Tick,
     retry: Duration,
 ) -> Result<Collected, BlockingTaskError> {
+    let parts = unsent_parts(shared, outbox, origins, partitions, now);
+    let spans = parts.iter().flat_map(|part| &part.spans);
+    let unsent: u64 = spans.map(|span| span.last_seq - span.first.seq + 1).sum();
+    let budget = BatchBudget::new(shared);
+    let store = Arc::clone(&shared.database.store);
+    let read = move || read_parts(store.as_ref(), &parts, budget);
+    let is_backlog = unsent > INLINE_READ_CHANGES_MAX;
+    let read = shared
+        .database
+        .blocking
+        .run_background_if(is_backlog, read)
+        .await?;
+    Ok(assemble_batch(shared, outbox, read, now.plus(retry)))
+}
+
+/// Returns the unsent ranges of the `partitions` that may send at `now`.
+pub(super) fn unsent_parts(
+    shared: &ShipperShared,
+    outbox: &mut Outbox,
+    origins: &[RegionId],
+    partitions: impl Iterator<Item = PartitionId>,
+    now: Tick,
+) -> Vec<PartitionSpans> {
     let mut parts = Vec::new();
     for partition in partitions {
         if outbox.may_send(partition, now) {
@@ -133,25 +202,12 @@ pub(super) async fn collect(
             });
         }
     }
-    let spans = parts.iter().flat_map(|part| &part.spans);
-    let unsent: u64 = spans.map(|span| span.last_seq - span.first.seq + 1).sum();
-    let budget = BatchBudget {
-        changes: shared.replication.batch_changes as u64,
-        bytes: limits::BATCH_BYTES_MAX,
-    };
-    let store = Arc::clone(&shared.database.store);
-    let read = move || read_parts(store.as_ref(), parts, budget);
-    let is_backlog = unsent > INLINE_READ_CHANGES_MAX;
-    let read = shared
-        .database
-        .blocking
-        .run_background_if(is_backlog, read)
-        .await?;
-    Ok(assemble_batch(shared, outbox, read, now.plus(retry)))
+    parts.retain(|part| !part.spans.is_empty());
+    parts
 }
 
 /// Assembles the batch and records sent commits and read failures in the outbox.
-fn assemble_batch(
+pub(super) fn assemble_batch(
     shared: &ShipperShared,
     outbox: &mut Outbox,
     read: Vec<ReadPart>,
@@ -240,13 +296,17 @@ fn unsent_spans(
 }
 
 /// Reads partitions until a batch is full.
-fn read_parts(store: &dyn Store, parts: Vec<PartitionSpans>, mut budget: BatchBudget) -> Vec<ReadPart> {
+pub(super) fn read_parts(
+    store: &dyn Store,
+    parts: &[PartitionSpans],
+    mut budget: BatchBudget,
+) -> Vec<ReadPart> {
     let mut read = Vec::new();
     for part in parts {
         if budget.changes == 0 || budget.bytes == 0 {
             break;
         }
-        let found = read_partition(store, &part, budget);
+        let found = read_partition(store, part, budget);
         if let Ok(ReadOutcome::Commits(commits)) = &found {
             for commit in commits {
                 budget.changes = budget.changes.saturating_sub(commit.changes);

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::model::ids::PartitionId;
+use crate::ports::blocking::BlockingTaskError;
+use crate::replication::shipper::backlog::PreparedBatch;
 use crate::wire::messages::{PartitionVector, Rewind};
 
 /// A message to a shipper. Messages about a connection arrive between its `Connected` and
@@ -37,6 +39,8 @@ pub(crate) enum ShipperMessage {
     ShipNow,
     /// Like `ShipNow`, and ships the partition's backlog before other backlogs.
     Expedite(PartitionId),
+    /// The read of a backlog for the given lane has finished.
+    BacklogRead(u16, Result<Vec<PreparedBatch>, BlockingTaskError>),
 }
 
 /// Frame channels and initial peer state of an established connection.

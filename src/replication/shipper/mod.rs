@@ -9,6 +9,7 @@
 //! log has grown.
 
 mod actor;
+mod backlog;
 mod batches;
 mod handle;
 mod heartbeat;

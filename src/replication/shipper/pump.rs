@@ -1,7 +1,7 @@
 //! The state of a running shipper, which routes partitions, schedules batches and heartbeats, and
 //! handles the peer's receipts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use tokio::sync::mpsc;
 
 use crate::model::hubs::routes::Announcement;
 use crate::model::ids::{PartitionId, RegionId};
-use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::Term;
 use crate::model::replication::outbox::{Hold, LaneKind, Outbox};
@@ -23,8 +22,10 @@ use crate::partition::PartitionMessage;
 use crate::ports::blocking::BlockingTaskError;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
+use crate::replication::shipper::backlog::{self, PreparedBatch};
+use crate::replication::shipper::batches::{self, BatchBudget, Collected, Frame, PartitionSpans};
 use crate::replication::shipper::heartbeat::{ControlStream, HeartbeatSender};
-use crate::replication::shipper::{Connected, ShipperMessage, ShipperShared, batches};
+use crate::replication::shipper::{Connected, ShipperMessage, ShipperShared};
 use crate::topology::link::{Link, QUARANTINE};
 use crate::topology::peer_region::PeerRegion;
 use crate::wire::batch::Packer;
@@ -89,6 +90,8 @@ pub(super) struct Shipper {
     next_turn: u16,
     /// The partitions that the express lane and the bulk lane served last.
     last_served: BTreeMap<LaneKind, PartitionId>,
+    /// The lanes whose backlog is being read.
+    reading: BTreeSet<u16>,
     /// Whether a `PumpLane` message is already scheduled to ship the next lane's batch.
     is_turn_scheduled: bool,
     heartbeats: HeartbeatSender,
@@ -129,6 +132,7 @@ impl Shipper {
             next_lane: 0,
             next_turn: 0,
             last_served: BTreeMap::new(),
+            reading: BTreeSet::new(),
             is_turn_scheduled: false,
             heartbeats: HeartbeatSender::default(),
             is_closed_timestamp_scheduled: false,
@@ -167,6 +171,7 @@ impl Shipper {
                 self.pump_due = None;
                 self.pump().await?;
             }
+            ShipperMessage::BacklogRead(lane, prepared) => self.ship_backlog(lane, prepared?).await?,
             ShipperMessage::PumpLane => self.pump_lane().await?,
             ShipperMessage::Acknowledged(vectors) => self.handle_vectors(&vectors).await?,
             ShipperMessage::Rewound(rewind) => self.handle_rewound(rewind),
@@ -332,7 +337,7 @@ impl Shipper {
         self.is_turn_scheduled = false;
         let shipped = self.ship_one().await?;
         match shipped {
-            Shipped::Batch | Shipped::LargeBatch | Shipped::Diverted => {
+            Shipped::Batch | Shipped::Diverted => {
                 self.finish_pump();
                 self.ship_when_due().await?;
             }
@@ -375,8 +380,6 @@ impl Shipper {
             let shipped = self.ship_one().await?;
             match shipped {
                 Shipped::Batch | Shipped::Diverted => {}
-                // Heartbeats and small commits must not wait for several large batches.
-                Shipped::LargeBatch => break,
                 Shipped::NothingDue => {
                     self.finish_pump();
                     return Ok(());
@@ -434,7 +437,7 @@ impl Shipper {
             let lane = (first + offset) % lanes;
             let shipped = self.ship_lane(lane).await?;
             match shipped {
-                Shipped::Batch | Shipped::LargeBatch | Shipped::Diverted => {
+                Shipped::Batch | Shipped::Diverted => {
                     self.next_lane = (lane + 1) % lanes;
                     return Ok(shipped);
                 }
@@ -464,7 +467,7 @@ impl Shipper {
         partitions
     }
 
-    /// Ships one batch on `lane`.
+    /// Ships one batch on a regular lane, or starts to read the backlog of another lane.
     async fn ship_lane(&mut self, lane: u16) -> Result<Shipped, BlockingTaskError> {
         let now = self.shared.clock.tick();
         let Some(session) = &self.session else {
@@ -476,6 +479,14 @@ impl Shipper {
         }
         let kind = session.kind_of(lane);
         let partitions = self.partitions_of(session, lane).into_iter();
+        if kind != LaneKind::Regular {
+            if !self.reading.contains(&lane) {
+                let parts =
+                    batches::unsent_parts(&self.shared, &mut self.outbox, &self.origins, partitions, now);
+                self.read_backlog(lane, parts, sender.capacity().min(backlog::BATCHES_MAX));
+            }
+            return Ok(Shipped::NothingDue);
+        }
         let collecting = batches::collect(
             &self.shared,
             &mut self.outbox,
@@ -484,63 +495,109 @@ impl Shipper {
             now,
             RETRY_DELAY,
         );
-        let collected = collecting.await?;
+        let mut collected = collecting.await?;
+        self.report_failures(&collected);
+        if collected.commits.parts.is_empty() {
+            return Ok(if collected.has_diverted {
+                Shipped::Diverted
+            } else {
+                Shipped::NothingDue
+            });
+        }
+        let packer = Arc::clone(&self.packer);
+        let commits = std::mem::take(&mut collected.commits);
+        let pack = move || Frame::pack(&mut packer.lock(), commits);
+        let is_large = collected.bytes > INLINE_COMPRESSION_BYTES_MAX;
+        let frame = self
+            .shared
+            .database
+            .blocking
+            .run_background_if(is_large, pack)
+            .await?;
+        self.send_batch(&sender, collected, frame);
+        self.next_turn = (self.next_turn + 1) % self.shared.identity.partitions.get();
+        self.pace.record_shipped(now);
+        Ok(Shipped::Batch)
+    }
+
+    /// Starts to prepare up to `count` batches, which arrive in a `BacklogRead` message.
+    fn read_backlog(&mut self, lane: u16, parts: Vec<PartitionSpans>, count: usize) {
+        if parts.is_empty() {
+            return;
+        }
+        self.reading.insert(lane);
+        let store = Arc::clone(&self.shared.database.store);
+        let budget = BatchBudget::new(&self.shared);
+        let level = self.shared.replication.compression_level;
+        let prepare = move || backlog::prepare(store.as_ref(), parts, budget, &mut Packer::new(level), count);
+        let blocking = self.shared.database.blocking;
+        let myself = self.myself.clone();
+        tokio::spawn(async move {
+            let prepared = blocking.run_background(prepare).await;
+            let _ = myself.send_message(ShipperMessage::BacklogRead(lane, prepared));
+        });
+    }
+
+    /// Ships the prepared batches that are still current, and continues with the backlog.
+    async fn ship_backlog(
+        &mut self,
+        lane: u16,
+        prepared: Vec<PreparedBatch>,
+    ) -> Result<(), BlockingTaskError> {
+        self.reading.remove(&lane);
+        let Some(session) = &self.session else {
+            return Ok(());
+        };
+        let kind = session.kind_of(lane);
+        let sender = session.lanes[usize::from(lane)].clone();
+        let now = self.shared.clock.tick();
+        // A gap in relayed changes yields no commits, and must not be read again in a loop.
+        let mut should_continue = false;
+        for batch in prepared {
+            if sender.capacity() == 0 || !batch.is_current(&self.outbox, kind) {
+                should_continue = true;
+                continue;
+            }
+            let collected =
+                batches::assemble_batch(&self.shared, &mut self.outbox, batch.read, now.plus(RETRY_DELAY));
+            self.report_failures(&collected);
+            let Some(&(last, _)) = collected.commits.parts.last() else {
+                continue;
+            };
+            self.last_served.insert(kind, last);
+            self.pace.record_shipped(now);
+            self.send_batch(&sender, collected, batch.frame);
+            should_continue = true;
+        }
+        self.finish_pump();
+        match kind {
+            _ if !should_continue => Ok(()),
+            LaneKind::Express => self.pump().await,
+            LaneKind::Regular | LaneKind::Bulk => self.ship_when_due().await,
+        }
+    }
+
+    fn report_failures(&self, collected: &Collected) {
         for (partition, error) in &collected.failures {
             let error = error_chain(error);
             tracing::error!(own = %self.shared.identity.region, peer = %self.peer.region(), %partition, %error, "reading the log for shipping failed");
             self.link
                 .record_error(format!("partition {partition}: {error}"), false);
         }
-        let Some(last) = collected.commits.parts.last().map(|(partition, _)| *partition) else {
-            return Ok(if collected.has_diverted {
-                Shipped::Diverted
-            } else {
-                Shipped::NothingDue
-            });
-        };
-        let is_large = collected.bytes > limits::BULK_BYTES_MIN;
-        self.send_batch(&sender, collected).await?;
-        if kind == LaneKind::Regular {
-            self.next_turn = (self.next_turn + 1) % self.shared.identity.partitions.get();
-            self.pace.record_shipped(now);
-        } else {
-            self.last_served.insert(kind, last);
-        }
-        Ok(if is_large {
-            Shipped::LargeBatch
-        } else {
-            Shipped::Batch
-        })
     }
 
-    /// Compresses and queues a batch. The caller must have checked the capacity of `sender`.
-    async fn send_batch(
-        &self,
-        sender: &mpsc::Sender<Bytes>,
-        collected: batches::Collected,
-    ) -> Result<(), BlockingTaskError> {
-        let (packer, commits) = (Arc::clone(&self.packer), collected.commits);
-        let pack = move || {
-            let packed = packer.lock().pack(commits);
-            (packed.plain_bytes(), Message::Batch(packed).encode())
-        };
-        let is_large = collected.bytes > INLINE_COMPRESSION_BYTES_MAX;
-        let (plain_bytes, frame) = self
-            .shared
-            .database
-            .blocking
-            .run_background_if(is_large, pack)
-            .await?;
-        let bytes = frame.len() as u64;
-        let plain_bytes = plain_bytes.map_or(bytes, u64::from);
-        self.link.shipped().record(collected.changes, plain_bytes, bytes);
+    /// Queues a batch. The caller must have checked the capacity of `sender`.
+    fn send_batch(&self, sender: &mpsc::Sender<Bytes>, collected: Collected, frame: Frame) {
+        let bytes = frame.bytes.len() as u64;
+        self.link
+            .shipped()
+            .record(collected.changes, frame.plain_bytes, bytes);
         // Send the traces only if the channel has room for both the traces and the batch.
         if sender.capacity() > 1 && !collected.traced.is_empty() {
             let _ = sender.try_send(Message::Traced(collected.traced).encode());
         }
         // An error means that the lane has closed, and `Disconnected` will follow.
-        let _ = sender.try_send(frame);
-        Ok(())
+        let _ = sender.try_send(frame.bytes);
     }
 
     fn record_vectors(&mut self, vectors: &[PartitionVector]) {
@@ -668,7 +725,6 @@ impl Shipper {
 
 enum Shipped {
     Batch,
-    LargeBatch,
     /// Nothing was sent, but a partition has left its regular lane.
     Diverted,
     NothingDue,

@@ -225,6 +225,18 @@ async fn awaited_backlog_bypasses_a_blocked_bulk_lane() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn backlog_read_is_discarded_if_its_partition_has_moved() {
+    let node = TestNode::start(1, &[("eu", 1)]).await;
+    for last in local_dots(1..=6) {
+        node.write_large(P, last);
+    }
+    let mut link = TestShipper::start(&node, "eu-1", Vec::new()).await;
+    // The shipper receives this message while it reads the backlog for the bulk lane.
+    link.send(ShipperMessage::Expedite(P));
+    assert_eq!(link.shipped().await, seqs_in_p(1..=6));
+}
+
+#[tokio::test(start_paused = true)]
 async fn shipping_waits_for_remote_leader() {
     let node = TestNode::start(1, &[("eu", 2)]).await;
     let mut link = TestShipper::start(&node, "eu-1", vec![(P, vector(&[dot("us", 1)]))]).await;

@@ -52,9 +52,14 @@ pub(super) async fn survey(replicator: &ChunkReplicator, mut report: ExposureRep
 /// request to another region. Requires feature level 3.
 pub(crate) async fn is_replicated(replicator: &ChunkReplicator, row: RowId, written: Version) -> bool {
     let partition = partition_of_row(replicator, &row);
-    if replicator.local_chunks.groups.holds(partition) {
-        return check_replica(replicator, &row, written).unwrap_or_default();
+    let groups = &replicator.local_chunks.groups;
+    if groups.holds(partition) && check_replica(replicator, &row, written).unwrap_or_default() {
+        return true;
     }
+    if groups.leads_group(partition) {
+        return false;
+    }
+    // A follower may have missed the confirmation. The leader is the first source.
     let sources = replicator.chunk_sources(partition, false);
     let Some(source) = sources.first() else {
         return false;

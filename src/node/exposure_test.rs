@@ -207,6 +207,10 @@ async fn hub_counts_as_the_second_region_on_every_node_of_a_spoke() {
     let partition = eu[0].partition_of("photos", "a");
     until(async || eu.iter().any(|node| !node.holds(partition))).await;
     cluster.disk("ap-1").chunks.set_full(true);
+    let follower = eu
+        .iter()
+        .find(|node| node.holds(partition) && !node.leads(partition));
+    follower.unwrap().disk.chunks.set_full(true);
     put(&eu[0], "a", SIZE).await;
     wait_for_bytes(cluster.node("ap-1"), "incoming", SIZE).await;
     for node in eu {

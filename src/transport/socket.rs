@@ -20,8 +20,9 @@ const ADEQUATE_BYTES: usize = 2 * 1024 * 1024;
 /// Enlarges both buffers as far as the kernel allows, and returns the size of the receive buffer.
 pub(super) fn resize_buffers(socket: &UdpSocket) -> io::Result<usize> {
     UdpSocketState::new(socket.into()).and_then(|state| {
-        request(|bytes| state.set_send_buffer_size(socket.into(), bytes));
-        request(|bytes| state.set_recv_buffer_size(socket.into(), bytes));
+        // A small send buffer delays packets but drops none.
+        let _ = request(|bytes| state.set_send_buffer_size(socket.into(), bytes));
+        request(|bytes| state.set_recv_buffer_size(socket.into(), bytes))?;
         state.recv_buffer_size(socket.into())
     })
 }
@@ -42,11 +43,10 @@ pub(super) fn enlarge_buffers(socket: &UdpSocket) -> Option<Condition> {
 }
 
 /// Requests decreasing sizes. Linux silently reduces an excessive size, but macOS rejects it.
-fn request(resize: impl Fn(usize) -> io::Result<()>) {
-    let mut bytes = REQUESTED_BYTES;
-    while bytes >= ADEQUATE_BYTES && resize(bytes).is_err() {
-        bytes /= 2;
-    }
+fn request(resize: impl Fn(usize) -> io::Result<()>) -> io::Result<()> {
+    resize(REQUESTED_BYTES)
+        .or_else(|_| resize(REQUESTED_BYTES / 2))
+        .or_else(|_| resize(ADEQUATE_BYTES))
 }
 
 fn warning(granted: io::Result<usize>) -> Option<Condition> {
@@ -77,7 +77,7 @@ mod tests {
         assert_eq!(warning(Ok(ADEQUATE_BYTES)), None);
         for (granted, cause) in [
             (Ok(425_984), "416 KiB"),
-            (Err(io::Error::other("denied")), "denied"),
+            (request(|_| Err(io::Error::other("denied"))).map(|()| 0), "denied"),
         ] {
             let condition = warning(granted).unwrap();
             assert!(condition.summary.contains(cause), "{condition:?}");

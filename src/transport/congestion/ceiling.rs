@@ -85,7 +85,7 @@ impl Ceiling {
         };
         if queue < QUEUE_MIN {
             self.lift(now + LOSSY_PERIOD);
-        } else if sent > self.ignored_until && self.has_standing_queue(sent) {
+        } else if sent > self.ignored_until && self.standing_queue(sent) >= QUEUE_MIN {
             let used_bytes = self.bytes().min(window_bytes as f64);
             self.spare_bytes = SPARE_BACKOFF * used_bytes;
             self.claim_bytes = CLAIM_BACKOFF * self.claim_bytes.min(used_bytes);
@@ -102,10 +102,10 @@ impl Ceiling {
         self.ignored_until = self.ignored_until.max(until);
     }
 
-    /// Distinguishes a full link from a receiver that briefly did not read its socket.
-    fn has_standing_queue(&self, sent: Instant) -> bool {
-        let mut recent = self.samples.iter().filter(|(time, _)| sent - *time < STALL_MAX);
-        recent.all(|(_, queue)| *queue >= QUEUE_MIN)
+    /// Returns the lowest delay since shortly before `sent`, which excludes a stall of the receiver.
+    pub(super) fn standing_queue(&self, sent: Instant) -> Duration {
+        let recent = self.samples.iter().filter(|(time, _)| sent - *time < STALL_MAX);
+        recent.map(|(_, queue)| *queue).min().unwrap_or_default()
     }
 
     /// Completes a busy round whose lowest round-trip time was `rtt`.

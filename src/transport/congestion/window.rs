@@ -28,6 +28,8 @@ const EXTRA_BYTES: u64 = 4 * PACKET_BYTES;
 
 /// Gain of a new path, which almost doubles the rate in each round. Also the highest gain.
 const STARTUP_GAIN: f64 = 2.0;
+/// Number of busy rounds within which that gain fills any link.
+const STARTUP_ROUNDS: u64 = 20;
 /// Gain on a full link. The resulting queue keeps the link busy while a thread is descheduled.
 const CRUISE_GAIN: f64 = 1.1;
 /// Factor by which a probe tries to exceed the estimated bandwidth.
@@ -280,7 +282,13 @@ impl Window {
         if ack.sent - self.drain.start > self.drain_duration() {
             self.finish_drain(ack.now);
         }
-        self.target_bytes = self.bytes_at(self.current_gain(ack.now));
+        let mut gain = self.current_gain(ack.now);
+        let is_ramping_up = self.gain > PROBE_GAIN_MAX && self.busy_rounds < STARTUP_ROUNDS;
+        if is_ramping_up && self.is_saturated() && self.ceiling.standing_queue(ack.sent) > self.base_rtt / 8 {
+            // Waiting for the end of the round would overflow the buffer, and end TCP's slow start.
+            gain = gain.min(PROBE_FACTOR);
+        }
+        self.target_bytes = self.bytes_at(gain);
         if !self.is_saturated() && self.gain >= CRUISE_GAIN {
             self.target_bytes = self.target_bytes.max(INITIAL_BYTES);
         }

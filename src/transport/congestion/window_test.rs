@@ -121,3 +121,15 @@ fn overflowing_socket_buffer_is_not_mistaken_for_congestion() {
     let outcome = saturated(path).run(10);
     assert!(outcome.utilization() > 0.8, "{outcome:?}");
 }
+
+#[test]
+fn nine_starting_connections_let_tcp_finish_its_slow_start() {
+    let mut path = Path::new(100, 200.0, 0.0);
+    (0..9).for_each(|_| path.add_atoll());
+    path.is_idle = true;
+    path.run(1);
+    path.is_idle = false;
+    path.add_tcp(Tcp::Reno);
+    let outcome = path.run(6);
+    assert!(outcome.shares[9] > 0.2, "{outcome:?}");
+}

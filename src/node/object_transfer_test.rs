@@ -115,3 +115,24 @@ async fn reconnection_ends_the_backoff_of_failed_pulls() {
     until(async || eu.has_chunks(&version).await).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_waits_for_the_connection_to_a_peer_that_is_already_sending() {
+    let cluster = Box::pin(start_two_nodes()).await;
+    let eu = cluster.node("eu-1");
+    let bytes = content("a", CHUNK_BYTES_MAX + 5);
+    let version = write_behind_backlog(&cluster, "us-1", &bytes).await;
+    let link = eu.handles().peers.links().next().unwrap();
+    let connection = link.outbound();
+    // Only the second range needs an availability check.
+    for len in [5, bytes.len()] {
+        link.set_outbound(None);
+        let reconnect = async {
+            sleep(Duration::from_millis(200)).await;
+            link.set_outbound(connection.clone());
+        };
+        let (read, ()) = tokio::join!(eu.read_object("a", &version, 0..len), reconnect);
+        assert!(read.unwrap() == bytes[..len]);
+    }
+    cluster.stop().await;
+}

@@ -52,6 +52,21 @@ pub(super) struct Download {
     pub(super) unstored: Option<(ChunkId, ChunkError)>,
 }
 
+/// Ranks `sources`. The first node of another region is its partition leader. Reads also prefer that
+/// node, and can overtake only the pulls on their own connection.
+fn costs(sources: &[ChunkSource], is_behind_hub: impl Fn(&ChunkSource) -> bool) -> Vec<u8> {
+    let mut regions = BTreeSet::new();
+    let cost = |source: &ChunkSource| match source {
+        ChunkSource::Node(_) => 0,
+        ChunkSource::Packs => 1,
+        ChunkSource::Link(link) => {
+            let is_follower = !regions.insert(link.peer().region);
+            2 + 2 * u8::from(is_behind_hub(source)) + u8::from(is_follower)
+        }
+    };
+    sources.iter().map(cost).collect()
+}
+
 /// Finds, locates and downloads missing chunks.
 pub(crate) struct ChunkPuller {
     pub(crate) clock: Arc<ClusterClock>,
@@ -98,7 +113,7 @@ impl ChunkPuller {
         found: UnboundedSender<Pull>,
     ) {
         let mut missing: BTreeSet<ChunkId> = ids.into_iter().collect();
-        let costs: Vec<u8> = plan.sources.iter().map(|source| self.cost(source)).collect();
+        let costs = costs(&plan.sources, |source| self.replicator.is_behind_hub(source));
         let tiers: BTreeSet<u8> = costs.iter().copied().collect();
         for tier in tiers {
             let ids: Vec<ChunkId> = missing.iter().copied().collect();
@@ -126,14 +141,6 @@ impl ChunkPuller {
             } else {
                 self.chunks.backlog().record_failure(id, now);
             }
-        }
-    }
-
-    fn cost(&self, source: &ChunkSource) -> u8 {
-        match source {
-            ChunkSource::Node(_) => 0,
-            ChunkSource::Packs => 1,
-            ChunkSource::Link(_) => 2 + u8::from(self.replicator.is_behind_hub(source)),
         }
     }
 
@@ -250,5 +257,24 @@ impl ChunkPuller {
         if self.admissions.in_flight() > 0 {
             THROTTLE.pause(started_at).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peers::kit_test::MemoryConnection;
+    use crate::topology::peer_node::PeerNode;
+
+    #[test]
+    fn leaders_of_other_regions_precede_their_followers() {
+        let sources = [("eu", "eu-2"), ("eu", "eu-1"), ("us", "us-1")].map(|(region, node)| {
+            let (connection, _) = MemoryConnection::to(PeerNode {
+                region: region.parse().unwrap(),
+                node: node.parse().unwrap(),
+            });
+            ChunkSource::Link(connection)
+        });
+        assert_eq!(costs(&sources, |_| false), [2, 3, 2]);
     }
 }

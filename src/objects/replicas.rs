@@ -39,18 +39,49 @@ const REGION_TIMEOUT: Duration = Duration::from_millis(500);
 const CLUSTER_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 /// Time for a third region to pull a new object's chunks from an origin that this node cannot reach.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between checks for relayed chunks.
+/// Time for this node to connect to a peer that is already sending rows. Exceeds the dial backoff.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(7);
+/// Interval between searches for a chunk that may become available.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns `true` after a delay if a missing chunk may still arrive in a third region. A row can
-/// reach this region through a third region before that region has the row's chunks.
-async fn wait_for_relay(peers: &PeerRegions, started_at: Instant) -> bool {
-    let is_partly_connected = (1..peers.len()).contains(&peers.shipping().count());
-    let may_arrive = is_partly_connected && started_at.elapsed() < RELAY_TIMEOUT;
-    if may_arrive {
-        sleep(POLL_INTERVAL).await;
+/// Repeats the search for a chunk while links are incomplete. A row can arrive through a third region
+/// before that region has the row's chunks, or from a peer that this node has not reconnected to.
+struct SearchRetry<'a> {
+    peers: &'a PeerRegions,
+    first_failure: Option<Instant>,
+    /// The limit before the last search, during which a link may have connected.
+    previous_limit: Duration,
+}
+
+impl<'a> SearchRetry<'a> {
+    fn new(peers: &'a PeerRegions) -> Self {
+        Self {
+            peers,
+            first_failure: None,
+            previous_limit: Self::limit(peers),
+        }
     }
-    may_arrive
+
+    fn limit(peers: &PeerRegions) -> Duration {
+        if peers.links().any(|link| link.is_inbound_only()) {
+            RECONNECT_TIMEOUT
+        } else if (1..peers.len()).contains(&peers.shipping().count()) {
+            RELAY_TIMEOUT
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    /// Returns `true` after a delay if another search may succeed.
+    async fn wait(&mut self) -> bool {
+        let elapsed = self.first_failure.get_or_insert_with(Instant::now).elapsed();
+        if elapsed >= self.previous_limit.max(Self::limit(self.peers)) {
+            return false;
+        }
+        sleep(POLL_INTERVAL).await;
+        self.previous_limit = Self::limit(self.peers);
+        true
+    }
 }
 
 async fn chunk_unavailable(packs: &PackReader, id: ChunkId) -> RegionError {
@@ -169,7 +200,11 @@ impl ChunkReplicas {
             let mut missing = page.into_iter().collect::<Result<BTreeSet<_>, _>>()?;
             let local = vec![ChunkSource::Node(self.node)];
             self.remove_available(local, &mut missing).await;
-            if !missing.is_empty() && self.local_chunks.chunks.has_packs() {
+            if missing.is_empty() {
+                continue;
+            }
+            let mut retry = SearchRetry::new(&self.replicator.peers);
+            if self.local_chunks.chunks.has_packs() {
                 let _ = timeout(
                     REGION_TIMEOUT,
                     self.remove_available(vec![ChunkSource::Packs], &mut missing),
@@ -184,11 +219,16 @@ impl ChunkReplicas {
                     let _ = timeout(limit, self.remove_available(sources, &mut missing)).await;
                 }
             }
-            let started_at = Instant::now();
-            while !missing.is_empty() && wait_for_relay(&self.replicator.peers, started_at).await {
+            while !missing.is_empty() && retry.wait().await {
                 let _permit = admission.acquire(Queue::ForwardedRequests).await;
                 let sources = self.replicator.chunk_sources(partition, true);
-                let _ = timeout(REGION_TIMEOUT, self.remove_available(sources, &mut missing)).await;
+                // An unreachable node must not delay further searches, but the last search needs time.
+                let limit = if retry.previous_limit.is_zero() {
+                    CLUSTER_TIMEOUT
+                } else {
+                    REGION_TIMEOUT
+                };
+                let _ = timeout(limit, self.remove_available(sources, &mut missing)).await;
             }
             if let Some(id) = missing.first() {
                 return Err(chunk_unavailable(&self.local_chunks.packs, *id).await);
@@ -338,7 +378,7 @@ async fn find_chunk(
     partition: PartitionId,
     id: ChunkId,
 ) -> Option<(ChunkSource, Chunk)> {
-    let started_at = Instant::now();
+    let mut retry = SearchRetry::new(&replicator.peers);
     let reads = ChunkReads(replicator);
     let mut has_tried_leader = false;
     let suspected = loop {
@@ -361,7 +401,7 @@ async fn find_chunk(
                 None => suspected.push(source),
             }
         }
-        if !wait_for_relay(&replicator.peers, started_at).await {
+        if !retry.wait().await {
             break suspected;
         }
     };

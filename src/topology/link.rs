@@ -224,6 +224,12 @@ impl Link {
         self.inner.lock().is_up()
     }
 
+    /// Returns whether the peer has connected, but this node cannot send requests yet.
+    pub fn is_inbound_only(&self) -> bool {
+        let inner = self.inner.lock();
+        inner.outbound.is_none() && !inner.inbound.is_empty()
+    }
+
     /// Closes the connections in both directions.
     pub(super) fn close(&self, code: CloseCode, reason: &str) {
         let mut inner = self.inner.lock();

@@ -60,9 +60,9 @@ fn utilization(nodes: u64, objects: usize, location: &str) -> Result<u64, String
         )?;
     }
     run_for(world, 2 * SECOND);
-    let before = world.fabric().sent_bytes(source, target);
+    let before = world.fabric().link_bytes(source, target);
     run_for(world, WINDOW_SECONDS * SECOND);
-    let bits = 8 * (world.fabric().sent_bytes(source, target) - before);
+    let bits = 8 * (world.fabric().link_bytes(source, target) - before);
     // A low cap must not make transfers time out and repeat forever (minio/minio#12812).
     run_for(world, 40 * SECOND);
     let headers: Headers = if location == PLACED {

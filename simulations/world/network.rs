@@ -178,7 +178,7 @@ impl Fabric {
     }
 
     /// Returns the bytes that the nodes of one region have sent to another region.
-    pub fn sent_bytes(&self, from: RegionId, to: RegionId) -> u64 {
+    pub fn link_bytes(&self, from: RegionId, to: RegionId) -> u64 {
         let state = self.lock();
         let senders = state.caps.iter().filter(|(site, _)| site.region == from);
         senders.map(|(_, caps)| caps.of(to).sent_bytes()).sum()

@@ -326,6 +326,15 @@ impl ChunkReplicator {
         self.send_chunk_request(source, request).await
     }
 
+    /// Returns whether `source` has or is fetching each chunk. Returns an empty list if that is unknown.
+    pub(crate) async fn probe_expected(&self, source: &ChunkSource, ids: &[ChunkId]) -> Vec<bool> {
+        if self.peers.levels.active() < FeatureLevel::V3 {
+            return Vec::new();
+        }
+        let request = PeerRequest::Chunks(ChunkRequest::Expects(ids.to_vec())).encode();
+        self.send_chunk_request(source, request).await.unwrap_or_default()
+    }
+
     /// Returns the chunks among `ids` that other nodes in this region still need, for example after
     /// taking over a partition from this node. A reachable node that fails to respond is assumed to
     /// need all of them.

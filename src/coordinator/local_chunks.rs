@@ -269,6 +269,19 @@ impl LocalChunks {
         }
     }
 
+    async fn expects_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
+        // In this order, a download that completes between the two checks is not missed.
+        let mut expected: Vec<bool> = ids
+            .iter()
+            .map(|id| self.chunks.backlog().is_expected(id))
+            .collect();
+        let stored = self.has_chunks(ids).await?;
+        for (is_expected, is_stored) in expected.iter_mut().zip(stored) {
+            *is_expected |= is_stored;
+        }
+        Ok(expected)
+    }
+
     pub(super) async fn handle_chunk_request(
         self: &Arc<Self>,
         from: &PeerNode,
@@ -289,6 +302,7 @@ impl LocalChunks {
                 encode_response(&Box::pin(self.has_in_region(&ids)).await)
             }
             ChunkRequest::Has(ids) => encode_response(&self.has_chunks(&ids).await),
+            ChunkRequest::Expects(ids) => encode_response(&self.expects_chunks(&ids).await),
             ChunkRequest::InUse(ids) => encode_response(&self.in_use_locally(ids).await),
             ChunkRequest::Referenced(ids) => encode_response(&self.referenced(ids).await),
             ChunkRequest::Put(..) if from.region != self.identity.region => {

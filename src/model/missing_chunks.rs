@@ -41,6 +41,8 @@ struct Missing {
     failures: u32,
     /// Start of the first request of the current pull attempt.
     requested_at: Option<Tick>,
+    /// Whether the current pull attempt has found a source.
+    has_source: bool,
 }
 
 /// Progress of a scan of all chunk references, in address order.
@@ -91,6 +93,8 @@ pub struct MissingChunks {
     evicted: u64,
     /// Chunks that are being fetched for a client, and need no background pull.
     pub claimed: BTreeSet<ChunkId>,
+    /// Whether any background request is in flight. A full disk stops the requests.
+    pub is_downloading: bool,
     /// Number of chunks pulled from other nodes.
     pub pulled: u64,
     pub pulled_bytes: u64,
@@ -224,6 +228,7 @@ impl MissingChunks {
                 due: now,
                 failures: 0,
                 requested_at: None,
+                has_source: false,
             };
             self.chunks.insert(id, missing);
             self.order.insert((now, id));
@@ -254,6 +259,7 @@ impl MissingChunks {
             self.order.remove(&(missing.due, *id));
             missing.due = due;
             missing.requested_at = None;
+            missing.has_source = false;
             self.order.insert((due, *id));
         }
     }
@@ -261,6 +267,20 @@ impl MissingChunks {
     /// Records that a pull has started. The chunk is not due again until it is rescheduled.
     pub fn start_pull(&mut self, id: &ChunkId) {
         self.reschedule(id, PULLING);
+    }
+
+    /// Records that the chunk is queued for a download from a source.
+    pub fn record_source(&mut self, id: &ChunkId) {
+        if let Some(missing) = self.chunks.get_mut(id) {
+            missing.has_source = true;
+        }
+    }
+
+    /// Returns whether other nodes should wait for this node to fetch the chunk. A search does not
+    /// count, because two searching nodes would wait for each other.
+    #[must_use]
+    pub fn is_expected(&self, id: &ChunkId) -> bool {
+        self.is_downloading && self.chunks.get(id).is_some_and(|missing| missing.has_source)
     }
 
     /// Records that a background request for the chunk is in flight.
@@ -335,6 +355,7 @@ impl MissingChunks {
             let backoff_ms = BACKOFF_MS << missing.failures.min(10);
             missing.failures += 1;
             missing.requested_at = None;
+            missing.has_source = false;
             missing.due = now.plus_millis(backoff_ms.min(BACKOFF_MS_MAX));
             self.order.insert((missing.due, *id));
         }
@@ -357,6 +378,21 @@ mod tests {
 
     fn due(missing: &MissingChunks, ms: u64) -> Vec<ChunkId> {
         missing.due(at(ms)).into_iter().map(|due| due.id).collect()
+    }
+
+    #[test]
+    fn chunk_is_expected_only_while_its_download_can_progress() {
+        let mut missing = MissingChunks::default();
+        let id = chunk(1);
+        missing.insert([id], at(0));
+        missing.record_source(&id);
+        assert!(!missing.is_expected(&id));
+        missing.is_downloading = true;
+        assert!(missing.is_expected(&id));
+        missing.record_failure(&id, at(0));
+        assert!(!missing.is_expected(&id));
+        missing.start_pull(&id);
+        assert!(!missing.is_expected(&id));
     }
 
     #[test]

@@ -115,7 +115,10 @@ impl ChunkPuller {
         let mut missing: BTreeSet<ChunkId> = ids.into_iter().collect();
         let costs = costs(&plan.sources, |source| self.replicator.is_behind_hub(source));
         let tiers: BTreeSet<u8> = costs.iter().copied().collect();
+        let mut responders: Vec<ChunkSource> = Vec::new();
         for tier in tiers {
+            self.postpone_expected(&responders, &mut missing).await;
+            responders.clear();
             let ids: Vec<ChunkId> = missing.iter().copied().collect();
             let mut probes = FuturesUnordered::new();
             for (index, cost) in costs.iter().enumerate() {
@@ -126,6 +129,9 @@ impl ChunkPuller {
             while !missing.is_empty()
                 && let Some((index, presence)) = probes.next().await
             {
+                if plan.is_bypass && !presence.is_empty() {
+                    responders.push(plan.sources[index].clone());
+                }
                 for (id, is_present) in ids.iter().zip(presence) {
                     if is_present && missing.remove(id) {
                         // The receiver is dropped only together with this task.

@@ -65,6 +65,7 @@ impl Worker for PullWorker {
         if is_writable {
             self.start_downloads();
         }
+        puller.chunks.backlog().is_downloading = !self.downloads.is_empty();
         let mut result = puller.find_missing(self.new_references.take()).await;
         if result.is_ok() && is_writable && self.searches.len() < SEARCHES_MAX {
             result = self.start_searches().await;
@@ -162,6 +163,7 @@ impl PullWorker {
     }
 
     fn enqueue(&mut self, pull: Pull) {
+        self.puller.chunks.backlog().record_source(&pull.id);
         let queue = self.queues.entry(pull.source().node()).or_default();
         let bypass_ms = BYPASS_MS.max(self.puller.chunks.backlog().search_interval_ms());
         queue.push(pull, self.puller.clock.tick().plus_millis(bypass_ms));

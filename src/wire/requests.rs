@@ -149,6 +149,9 @@ pub enum ChunkRequest {
     /// Like [`Self::Pull`], but a client is waiting. A leader or hub that is missing the chunk fetches
     /// it first.
     Read(Vec<ChunkId>),
+    /// Like [`Self::Has`], but includes the chunks that the node is downloading or has queued for
+    /// download. Requires feature level 3.
+    Expects(Vec<ChunkId>),
 }
 
 impl ChunkRequest {
@@ -253,6 +256,7 @@ fn check_chunks(request: &ChunkRequest) -> Result<(), DecodeError> {
         | ChunkRequest::Pull(chunks)
         | ChunkRequest::Read(chunks)
         | ChunkRequest::Has(chunks)
+        | ChunkRequest::Expects(chunks)
         | ChunkRequest::Missing(chunks)
         | ChunkRequest::InUse(chunks)
         | ChunkRequest::Referenced(chunks)

@@ -32,6 +32,20 @@ pub(super) fn lines(region: &str, exposure: &Exposure) -> Vec<String> {
     lines
 }
 
+/// Like [`lines`], but never empty. During an outage, silence must not imply that all data is safe.
+pub(super) fn lines_during_outage(region: &str, exposure: &Exposure) -> Vec<String> {
+    let mut lines = lines(region, exposure);
+    if lines.is_empty() {
+        let state = if exposure.is_current && exposure.outgoing.bytes == 0 {
+            "no data exists only in this region"
+        } else {
+            "the latest writes may exist only in this region"
+        };
+        lines.push(format!(" {}: {state}", text::escape(region)));
+    }
+    lines
+}
+
 fn size(bytes: u64) -> String {
     if bytes < MIB {
         return text::plural(bytes, "byte");
@@ -49,4 +63,23 @@ fn progress(pending: &PendingData) -> String {
         "oldest {oldest}, {rate:.1} Mbit/s, {} left",
         text::milliseconds(remaining_ms as f64)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::exposure::TransferBacklog;
+
+    #[test]
+    fn only_a_current_measurement_reports_safety() {
+        for (is_current, expected) in [(true, "no data"), (false, "may exist")] {
+            let exposure = Exposure {
+                outgoing: TransferBacklog::default().into(),
+                incoming: TransferBacklog::default().into(),
+                unmeasured_partitions: 0,
+                is_current,
+            };
+            assert!(lines_during_outage("us", &exposure)[0].contains(expected));
+        }
+    }
 }

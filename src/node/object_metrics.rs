@@ -11,6 +11,9 @@ use crate::telemetry::counts::NodeCounters;
 
 pub(super) fn render_objects(page: &mut Page, chunks: &NodeChunks, counters: &NodeCounters, now: Tick) {
     render_exposure(page, &chunks.exposure().report);
+    let measured = chunks.exposure().measured.len() as u64;
+    page.help("Partitions that this node's exposure metrics cover completely")
+        .gauge("exposure_measured_partitions", measured);
     let stored = chunks.stored().usage();
     page.help("Object chunks stored on this node")
         .gauge("chunks_stored", stored.chunks);

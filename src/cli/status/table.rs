@@ -70,7 +70,12 @@ fn exposure_lines(reports: &[NodeReport]) -> Vec<String> {
     let mut by_region = BTreeMap::new();
     for (_, status) in reports.iter().filter_map(|report| report.result.as_ref().ok()) {
         if let Some(measured) = &status.exposure {
-            by_region.insert(&status.region, exposure::lines(&status.region, measured));
+            let lines = if status.peers.iter().all(|peer| peer.link == "up") {
+                exposure::lines(&status.region, measured)
+            } else {
+                exposure::lines_during_outage(&status.region, measured)
+            };
+            by_region.insert(&status.region, lines);
         }
     }
     by_region.into_values().flatten().collect()

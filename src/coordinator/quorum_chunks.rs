@@ -93,7 +93,9 @@ impl QuorumChunks<'_> {
         links.retain(|link| peers.is_responsive(link));
         links.sort_by_key(|link| link.peer().node != self.writer.node);
         for link in links {
-            let source = ChunkSource::Link(link.outbound()?);
+            let Some(source) = link.outbound().map(ChunkSource::Link) else {
+                continue;
+            };
             let downloaded = ChunkReads(self.replicator).download(&source, id).await;
             if let Some(chunk) = downloaded {
                 return Some(chunk);

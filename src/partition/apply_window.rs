@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use tokio::time::timeout;
+use futures_util::future::select_all;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::model::change::EncodedCommit;
 use crate::model::ids::PartitionId;
@@ -19,6 +20,16 @@ use crate::topology::peer_regions::PeerRegions;
 const INBOX_SHARES_MIN: usize = 4;
 /// Time after which a partition no longer delays the lane, which may carry its dependencies.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum unapplied bytes across partitions. All other writes queue behind these bytes for the disk.
+const QUEUED_BYTES_MAX: usize = limits::HELD_BYTES_MAX / 2;
+
+/// An offer that counts toward [`QUEUED_BYTES_MAX`] until it is applied or has stalled.
+struct QueuedOffer {
+    partition: PartitionId,
+    last: Dot,
+    bytes: usize,
+    stalls_at: Instant,
+}
 
 #[derive(Default)]
 struct Unapplied {
@@ -33,6 +44,7 @@ pub(crate) struct ApplyWindow<'a> {
     table: &'a PartitionTable,
     peers: &'a PeerRegions,
     unapplied: BTreeMap<PartitionId, Unapplied>,
+    queued: Vec<QueuedOffer>,
 }
 
 impl<'a> ApplyWindow<'a> {
@@ -41,6 +53,7 @@ impl<'a> ApplyWindow<'a> {
             table,
             peers,
             unapplied: BTreeMap::new(),
+            queued: Vec::new(),
         }
     }
 
@@ -50,6 +63,7 @@ impl<'a> ApplyWindow<'a> {
         let Some(newest) = commits.last().filter(|_| bytes > limits::BULK_BYTES_MIN) else {
             return true;
         };
+        self.wait_for_queue().await;
         let table = self.table;
         let bytes_max = limits::HELD_BYTES_MAX / self.peers.len().max(INBOX_SHARES_MIN);
         let unapplied = self.unapplied.entry(partition).or_default();
@@ -74,16 +88,53 @@ impl<'a> ApplyWindow<'a> {
             seq: newest.commit.last_seq(),
         };
         unapplied.offers.push_back((last, bytes));
+        let stalls_at = Instant::now() + APPLY_TIMEOUT;
+        self.queued.push(QueuedOffer {
+            partition,
+            last,
+            bytes,
+            stalls_at,
+        });
         true
+    }
+
+    async fn wait_for_queue(&mut self) {
+        let table = self.table;
+        loop {
+            let now = Instant::now();
+            self.queued
+                .retain(|offer| offer.stalls_at > now && table.is_missing(offer.partition, &offer.last));
+            let bytes: usize = self.queued.iter().map(|offer| offer.bytes).sum();
+            if bytes < QUEUED_BYTES_MAX {
+                return;
+            }
+            let mut applied = Vec::new();
+            for &QueuedOffer { partition, last, .. } in &self.queued {
+                applied.push(Box::pin(
+                    table.wait_until(partition, move |view| view.vector.covers(&last)),
+                ));
+            }
+            drop(timeout_at(self.queued[0].stalls_at, select_all(applied)).await);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::Instant;
-
     use super::*;
-    use crate::replication::kit_test::{P, TestNode, dot, large_commit};
+    use crate::replication::kit_test::{P, Q, TestNode, dot, large_commit};
+
+    #[tokio::test(start_paused = true)]
+    async fn full_queue_delays_other_partitions() {
+        let node = TestNode::start(1, &[("eu", 1)]).await;
+        let mut window = ApplyWindow::new(&node.handles.partitions, &node.handles.peers);
+        let commits = vec![large_commit(dot("eu", 1)); 16];
+        assert!(window.reserve(P, &commits).await);
+        let mut next = std::pin::pin!(window.reserve(Q, &commits));
+        assert!(timeout(APPLY_TIMEOUT / 4, next.as_mut()).await.is_err());
+        node.set_applied(P, &[dot("eu", 1)]);
+        assert_eq!(timeout(APPLY_TIMEOUT / 4, next).await, Ok(true));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn full_partition_delays_the_lane_once_per_stall() {

@@ -150,6 +150,23 @@ impl ChunkPuller {
         }
     }
 
+    /// Returns to the backlog the `missing` chunks that one of `sources` is fetching. Bypassing a leader
+    /// or hub whose link is merely slow would send those chunks over that link again.
+    async fn postpone_expected(&self, sources: &[ChunkSource], missing: &mut BTreeSet<ChunkId>) {
+        for source in sources {
+            if missing.is_empty() {
+                return;
+            }
+            let ids: Vec<ChunkId> = missing.iter().copied().collect();
+            let expected = self.replicator.probe_expected(source, &ids).await;
+            for (id, is_expected) in ids.iter().zip(expected) {
+                if is_expected && missing.remove(id) {
+                    self.chunks.backlog().postpone(id, self.clock.tick());
+                }
+            }
+        }
+    }
+
     /// Returns `index`, and whether each chunk should be requested from the source at that index.
     async fn probe(&self, plan: &PullPlan, index: usize, ids: &[ChunkId]) -> (usize, Vec<bool>) {
         // Without an alternative, a query would only add a round trip.

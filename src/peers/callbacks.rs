@@ -120,9 +120,10 @@ impl Callbacks {
                     link.set_dial_error(None);
                     return;
                 }
-                Err(error) => link.set_dial_error(Some(format!(
-                    "connected by callback, which is normal if the peer is behind NAT; {error}"
-                ))),
+                Err(LinkError::Unreachable { address, .. }) => {
+                    link.set_dial_error(Some(format!("connected by callback: cannot dial {address}")));
+                }
+                Err(error) => link.set_dial_error(Some(format!("connected by callback: {error}"))),
             }
             sleep(PROBE_INTERVAL).await;
         }

@@ -77,6 +77,16 @@ impl Ceiling {
         }
     }
 
+    /// Returns whether a packet was lost while the receiver did not read its socket. The packets
+    /// before such a loss waited much longer than the packets after it, unlike at a full link.
+    pub(super) fn is_receiver_stall(&self, sent: Instant) -> bool {
+        let next = self.samples.partition_point(|(time, _)| *time <= sent);
+        let before = next.checked_sub(1).and_then(|index| self.samples.get(index));
+        before
+            .zip(self.samples.get(next))
+            .is_some_and(|((_, before), (_, after))| *before > *after + QUEUE_MIN)
+    }
+
     /// Classifies a loss by the delay of the next delivered packet.
     pub(super) fn on_loss(&mut self, now: Instant, sent: Instant, window_bytes: u64) {
         let next = self.samples.partition_point(|(time, _)| *time <= sent);

@@ -232,7 +232,7 @@ impl Window {
         if self.is_saturated() {
             self.ceiling.on_loss(now, sent, self.bytes);
         }
-        if sent > self.last_backoff && self.loss.on_loss(bytes) {
+        if sent > self.last_backoff && !self.ceiling.is_receiver_stall(sent) && self.loss.on_loss(bytes) {
             self.back_off(now, sent);
         }
         let removed_bytes = self.bytes.saturating_sub(self.target_bytes).min(bytes);

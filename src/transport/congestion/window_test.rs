@@ -117,7 +117,7 @@ fn established_tcp_flow_does_not_starve_replication() {
 #[test]
 fn overflowing_socket_buffer_is_not_mistaken_for_congestion() {
     let mut path = Path::new(100, 300.0, 0.0);
-    path.receiver_stall = Duration::from_millis(5);
+    path.receiver_stall = Duration::from_millis(8);
     let outcome = saturated(path).run(10);
     assert!(outcome.utilization() > 0.8, "{outcome:?}");
 }

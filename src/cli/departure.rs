@@ -135,7 +135,7 @@ fn plan(detail: &RegionDetail) -> String {
     format!(
         "Evicting {region} abandons every write that no other region has received from it.\n  \
          last contact:  {contact}\n  \
-         known backlog: {}, plus all writes since the last contact\n  \
+         known backlog: {}, plus unfetched object data and all writes since the last contact\n  \
          homes:         {homes}\n\
          Make sure that {region} serves no clients. If its disks survive, `atoll region readmit` \
          can export the abandoned writes.",

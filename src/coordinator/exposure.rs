@@ -11,7 +11,6 @@ use crate::model::errors::RegionError;
 use crate::model::exposure::ExposureReport;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::PartitionId;
-use crate::model::object::ObjectBytes;
 use crate::model::partitioning::partition_of;
 use crate::model::record::{RowId, Version};
 use crate::model::rows::Row;
@@ -93,12 +92,20 @@ pub(super) fn check_replica(
     {
         return Ok(false);
     }
-    if field
+    let chunks = field
         .value
         .version()
-        .is_none_or(|version| matches!(version.bytes, ObjectBytes::Inline(_)))
-    {
+        .map(|version| version.bytes.chunks())
+        .unwrap_or_default();
+    if chunks.is_empty() {
         return Ok(true);
+    }
+    // A chunk can be lost after its confirmation.
+    if chunks
+        .iter()
+        .any(|chunk| replicator.local_chunks.chunks.backlog().contains(chunk))
+    {
+        return Ok(false);
     }
     let marker = store.get(
         Family::Chunks,

@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use crate::model::feature_level::FeatureLevel;
 use crate::model::limits::{CHUNK_BYTES_MAX, OBJECT_CHUNKS_MAX};
+use crate::model::object::ChunkId;
 use crate::node::placed_features_test::{BUCKET_IN_EU, with_auth_key};
 use crate::node::test_cluster::objects::content;
 use crate::node::test_cluster::{ClusterNode, Disk, TestCluster, check, until, wait_until};
+use crate::ports::chunks::IsUsed;
 
 const SIZE: usize = 200_000;
 /// Upper bound on the size of the commits that count besides the object data.
@@ -217,5 +220,25 @@ async fn hub_counts_as_the_second_region_on_every_node_of_a_spoke() {
         until(async || status_of(node, "a").await == "COMPLETED").await;
         wait_for_bytes(node, "outgoing", 0).await;
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn replica_that_loses_its_data_is_pending() {
+    let cluster = TestCluster::single_node()
+        .region("eu", 1)
+        .start_with_bucket()
+        .await;
+    let eu = cluster.node("eu-1");
+    put(cluster.node("us-1"), "a", SIZE).await;
+    until(async || status_of(eu, "a").await == "REPLICA").await;
+    eu.disk.chunks.set_full(true);
+    let stored = eu.chunks().stored();
+    let ids = stored.list(None).await.unwrap().ids;
+    let is_used: IsUsed = Arc::new(|_: &ChunkId| Ok(false));
+    stored.remove(&ids, Duration::ZERO, is_used).await.unwrap();
+    eu.chunks().new_references.request_rescan();
+    until(async || status_of(eu, "a").await == "PENDING").await;
     cluster.stop().await;
 }

@@ -36,7 +36,7 @@ Regions without an endpoint are queried through one of the given nodes, and are 
 
 Each placement is compared among its own regions. --placement restricts the check to one placement.
 
-Exits with 0 only if all regions responded and are equal, and with 1 otherwise. While clients are writing, regions differ by the changes in flight. A partition is reported as diverged only if it differs between regions that have applied the same changes.")]
+Exits with 0 only if all regions responded, are equal and report no missing object data, and with 1 otherwise. While clients are writing, regions differ by the changes in flight. A partition is reported as diverged only if it differs between regions that have applied the same changes.")]
 pub(crate) struct DigestArgs {
     #[command(flatten)]
     survey: SurveyArgs,
@@ -64,8 +64,8 @@ pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<Outco
         if selected.is_none() {
             report.add_placements(&nodes).await;
         }
-        if deadline.is_some() && report.json["equal"] == true {
-            report.add_object_data(&nodes).await;
+        if report.json["equal"] == true {
+            report.add_object_data(&nodes, &args).await;
         }
         let is_equal = report.json["equal"] == true;
         if is_equal || deadline.is_none_or(|deadline| tokio::time::Instant::now() >= deadline) {
@@ -98,8 +98,8 @@ impl Report {
     }
 
     /// Withdraws the verdict unless every region has the data of its objects. Digests cover only the
-    /// metadata.
-    async fn add_object_data(&mut self, nodes: &[SurveyTarget]) {
+    /// metadata. Only `--wait` requires a current measurement.
+    async fn add_object_data(&mut self, nodes: &[SurveyTarget], args: &DigestArgs) {
         let fetch = async |client: &Client, region: Option<&str>| client.status(region).await;
         let mut waiting: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for SurveyResult { endpoint, result, .. } in survey::query_all(nodes, fetch).await {
@@ -108,7 +108,9 @@ impl Report {
                 continue;
             };
             match &status.exposure {
-                Some(measured) if !measured.is_current || measured.incoming.bytes > 0 => {
+                Some(measured)
+                    if (args.wait.is_some() && !measured.is_current) || measured.incoming.bytes > 0 =>
+                {
                     waiting.insert(status.region.clone(), exposure::lines(&status.region, measured));
                 }
                 // Covers chunks that were lost after they arrived, and feature levels below 3.

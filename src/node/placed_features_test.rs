@@ -64,6 +64,23 @@ async fn wait_for_json(node: &ClusterNode, target: &str, condition: impl Fn(&Val
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conditional_copy_is_not_proxied_away_from_its_destination() {
+    let cluster = start(regions()).await;
+    let de = cluster.node("de-1");
+    let us = cluster.node("us-1");
+    de.s3("PUT /placed", &[], BUCKET_IN_EU).await.expect(200);
+    us.s3("PUT /global", &[], "").await.expect(200);
+    us.s3("PUT /placed/source", &[], "data").await.expect(200);
+
+    let source = ("x-amz-copy-source", "placed/source");
+    let conditional = [source, ("if-none-match", "*")];
+    us.s3("PUT /global/lock", &conditional, "").await.expect(400);
+    us.s3("PUT /global/copy", &[source], "").await.expect(200);
+    us.s3("PUT /placed/lock", &conditional, "").await.expect(200);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_quotas_and_rate_limits_are_shared() {
     let cluster = start(regions()).await;
     let de = cluster.node("de-1");

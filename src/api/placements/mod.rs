@@ -184,6 +184,11 @@ impl EngineRouter {
         Ok(Some(Route::Local(running)))
     }
 
+    /// Returns whether this region serves the data of `engine`.
+    pub(super) fn is_served_locally(&self, engine: Location) -> bool {
+        matches!(self.remote(engine, None), Ok(None))
+    }
+
     /// Returns the regions that serve both engines, or `None` if this region does.
     fn remote(&self, engine: Location, source: Location) -> Result<Option<Remote>, Problem> {
         let names = [engine, source].into_iter().flatten();

@@ -20,6 +20,7 @@ use crate::api::placements::{self, Remote, Route, Routed};
 use crate::api::responses;
 use crate::api::s3::audit::Trail;
 use crate::api::s3::call::Call;
+use crate::api::s3::conditions::Conditions;
 use crate::api::s3::headers::copy_source;
 use crate::api::s3::{errors, gateway, guard, service_builder};
 use crate::coordinator::proxied::member::BucketAccess;
@@ -63,6 +64,7 @@ pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>
     if remote.transit == Transit::Redirect {
         return Ok(Some(redirect(call, &remote, bucket)));
     }
+    check_copy_conditions(call, engines.0)?;
     remote.access = Namespace::new(caller.grant.tenant, bucket).ok().map(|own| {
         Box::new(BucketAccess {
             bucket: call.resolve_bucket(own, bucket),
@@ -77,6 +79,21 @@ pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>
     let result = placements::proxy(&call.api.engines, &remote, (&caller, None), &head, &mut body).await;
     call.body.attach(body);
     result.map(Some).map_err(errors::from_body_error)
+}
+
+/// Rejects a conditional copy that needs a proxy only because of its source. Its barrier would cover
+/// the writes of the executing region instead of this region's writes (decision 0102).
+fn check_copy_conditions(call: &Call, destination: Location) -> S3Result<()> {
+    let headers = &call.head.headers;
+    let is_copy = copy_source(headers).is_some();
+    let is_conditional = !Conditions::for_target(call, headers).is_empty();
+    if is_copy && is_conditional && call.api.engines.is_served_locally(destination) {
+        return Err(errors::invalid_request(
+            "this region does not store the source bucket, so it cannot copy conditionally: nothing \
+             was changed; download the object and upload it with the same condition",
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the engines of the request's bucket and of its copy source.

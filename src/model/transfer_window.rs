@@ -10,7 +10,7 @@ use crate::model::tick::Tick;
 /// Initial size, and the minimum unless the link is very slow. Covers the round trip of a link of up to
 /// 50 Mbit/s.
 pub const SIZE_INITIAL: usize = 4;
-/// Maximum size. At 1 MiB per response, covers two round trips of 100 ms at 1 Gbit/s.
+/// Maximum size per link. At 1 MiB per response, covers two round trips of 100 ms at 1 Gbit/s.
 const SIZE_MAX: usize = 32;
 /// Duration of a request below which the window grows. Allows for several retransmissions.
 const DURATION_MIN: Duration = Duration::from_secs(2);
@@ -55,9 +55,15 @@ impl TransferWindow {
     }
 
     /// Records the duration of a successful request, excluding its delay.
-    pub fn on_completed(&mut self, duration: Duration) {
-        if duration < DURATION_MIN {
-            self.size = (self.size + 2).min(SIZE_MAX);
+    ///
+    /// `hops` is the number of links that the response crossed, and is at least 1. A hub receives a whole
+    /// chunk before it responds, so each link needs a full window.
+    pub fn on_completed(&mut self, total: Duration, hops: u32) {
+        let duration = total / hops;
+        if total < DURATION_MIN {
+            self.size = (self.size + 2).min(SIZE_MAX * hops as usize);
+        } else if duration < DURATION_MIN {
+            self.size += SIZE_MAX.saturating_sub(self.size).min(2);
         } else if duration <= DURATION_MAX {
             self.size += usize::from(self.size < SIZE_INITIAL);
         } else if duration < DURATION_SLOW {
@@ -66,7 +72,7 @@ impl TransferWindow {
             self.size = self.size.div_ceil(2);
         }
         // Twice the current rate, so that the spacing never limits throughput.
-        self.spacing = duration.min(DURATION_MAX) / (2 * self.size as u32);
+        self.spacing = duration.min(DURATION_MAX) * hops / (2 * self.size as u32);
     }
 
     /// Records a request that failed or became unnecessary. Later requests start without delay, because
@@ -104,7 +110,7 @@ mod tests {
             for request in requests.iter_mut().filter(|request| request.0 + delay_ms <= now) {
                 request.1 = request.1.saturating_sub(megabits * 125 / sending as u64);
                 if request.1 == 0 {
-                    window.on_completed(Duration::from_millis(now - request.0));
+                    window.on_completed(Duration::from_millis(now - request.0), 1);
                 }
             }
             requests.retain(|request| request.1 > 0);
@@ -124,9 +130,21 @@ mod tests {
     }
 
     #[test]
+    fn each_fast_hop_has_a_full_window_and_spacing_follows_the_total_duration() {
+        for (total_ms, hops, size, spacing_ms) in [(1280, 1, 32, 20), (1280, 2, 64, 10), (2560, 2, 32, 40)] {
+            let mut window = TransferWindow::default();
+            for _ in 0..100 {
+                window.on_completed(Duration::from_millis(total_ms), hops);
+            }
+            assert_eq!(window.size(), size);
+            assert_eq!(window.spacing, Duration::from_millis(spacing_ms));
+        }
+    }
+
+    #[test]
     fn timeouts_shrink_the_window_and_failures_are_not_paced() {
         let mut window = TransferWindow::default();
-        window.on_completed(DURATION_MAX);
+        window.on_completed(DURATION_MAX, 1);
         for (duration, size) in [
             (Duration::ZERO, 4),
             (DURATION_SLOW, 2),

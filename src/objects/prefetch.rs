@@ -91,9 +91,8 @@ impl Prefetcher {
                 window.lock().on_aborted(started_at.elapsed());
                 return None;
             };
-            // A hub receives a whole chunk before it responds, so each link needs a full window.
-            let duration = started_at.elapsed() / replicas.hops(partition);
-            window.lock().on_completed(duration);
+            let hops = replicas.hops(partition);
+            window.lock().on_completed(started_at.elapsed(), hops);
             Some((bytes, permit))
         }))
     }

@@ -132,7 +132,7 @@ impl PullQueue {
     /// Records a response with chunks of `average_bytes` that took `duration`.
     pub(super) fn on_delivered(&mut self, average_bytes: usize, duration: Duration, now: Tick) {
         self.chunks_per_response = limits::CHUNK_BYTES_MAX / average_bytes.max(1);
-        self.window.on_completed(duration);
+        self.window.on_completed(duration, 1);
         self.delivered_at = Some(now);
     }
 }

@@ -122,7 +122,7 @@ pub const READ_CHUNKS_MAX: usize = RESPONSE_BYTES_MAX / CHUNK_BYTES_MAX;
 /// buffers. Mostly benefits small objects.
 pub const OPENED_CHUNKS_MAX: usize = READ_CHUNKS_MAX / 4;
 /// Chunk buffers for downloads that must first fetch the chunk from another node. These use a
-/// separate pool because fetching can be slow. Half of a tenant's share covers a full transfer window.
+/// separate pool because fetching can be slow. Half of a tenant's share covers one link's window.
 pub const FETCHED_CHUNKS_MAX: usize = READ_CHUNKS_MAX;
 /// Number of chunks of one object read concurrently. The next chunk is read while the current chunk
 /// is sent.

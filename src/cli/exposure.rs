@@ -6,6 +6,8 @@ use crate::cli::text;
 const MIB: u64 = 1 << 20;
 /// Less than one MiB that is younger than this is ordinary traffic in flight, and is not shown.
 const IN_FLIGHT_MS: u64 = 1000;
+/// Age below which a backlog without a rate is not stalled. On a slow link, a chunk takes seconds.
+const STALLED_MS: u64 = 15_000;
 
 /// Returns a line for each of a region's backlogs.
 pub(super) fn lines(region: &str, exposure: &Exposure) -> Vec<String> {
@@ -56,6 +58,9 @@ fn size(bytes: u64) -> String {
 fn progress(pending: &PendingData) -> String {
     let oldest = text::milliseconds(pending.oldest_ms as f64);
     let Some(remaining_ms) = pending.catch_up_ms else {
+        if pending.oldest_ms < STALLED_MS {
+            return format!("oldest {oldest}, measuring the rate");
+        }
         return format!("oldest {oldest}, no progress");
     };
     let rate = pending.bytes_per_second as f64 * 8.0 / 1e6;

@@ -224,7 +224,7 @@ impl ChunkReplicator {
         }
     }
 
-    pub(super) async fn send_chunk_request<T: DeserializeOwned>(
+    pub(crate) async fn send_chunk_request<T: DeserializeOwned>(
         &self,
         source: &ChunkSource,
         request: Bytes,

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
@@ -15,10 +16,10 @@ use crate::model::partitioning::partition_of;
 use crate::model::record::{RowId, Version};
 use crate::model::rows::Row;
 use crate::model::workspace::RowSource as _;
-use crate::ports::store::Family;
+use crate::ports::store::{Durability, Family, WriteSet, commit};
 use crate::storage::partition::StoredRows;
-use crate::wire::keys::exposure::Unconfirmed;
-use crate::wire::requests::PeerRequest;
+use crate::wire::keys::exposure::{Unconfirmed, witnesses_key};
+use crate::wire::requests::{PeerRequest, encode_response};
 
 /// Maximum wait for another node of the region, which responds from memory.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -45,6 +46,19 @@ pub(super) async fn survey(replicator: &ChunkReplicator, mut report: ExposureRep
         report.merge(&other);
     }
     report
+}
+
+/// Handles [`PeerRequest::ChunksLost`]. Responds once a restart cannot restore the old evidence.
+pub(super) async fn on_chunks_lost(replicator: &ChunkReplicator, lost: &[PartitionId]) -> Bytes {
+    let mut set = WriteSet::new();
+    for partition in replicator.identity.partitions.ids() {
+        if lost.contains(&partition) {
+            replicator.local_chunks.chunks.exposure().invalidate(partition);
+            set.delete(Family::Chunks, &witnesses_key(partition));
+        }
+    }
+    let written = commit(replicator.database.committer.as_ref(), set, Durability::Synced).await;
+    encode_response(&written.map_err(|error| RegionError::unavailable(error.to_string())))
 }
 
 /// Returns whether an object version and its data are known to exist in two regions. Sends no
@@ -99,13 +113,6 @@ pub(super) fn check_replica(
         .unwrap_or_default();
     if chunks.is_empty() {
         return Ok(true);
-    }
-    // A chunk can be lost after its confirmation.
-    if chunks
-        .iter()
-        .any(|chunk| replicator.local_chunks.chunks.backlog().contains(chunk))
-    {
-        return Ok(false);
     }
     let marker = store.get(
         Family::Chunks,

@@ -70,7 +70,11 @@ impl PeerHandler {
         let request = PeerRequest::decode(request)?;
         let is_background = matches!(
             request,
-            PeerRequest::Chunks(_) | PeerRequest::Status | PeerRequest::Digest | PeerRequest::Exposure
+            PeerRequest::Chunks(_)
+                | PeerRequest::ChunksLost(_)
+                | PeerRequest::Status
+                | PeerRequest::Digest
+                | PeerRequest::Exposure
         );
         if from.region != self.identity.region && !is_background {
             self.executor.forwarder.counters.cross_region_requests.increment();
@@ -275,6 +279,7 @@ impl PeerRequestHandler for PeerHandler {
                 ));
             }
             PeerRequest::Durability(request) => Box::pin(self.inventory.handle(request)).await,
+            PeerRequest::ChunksLost(lost) => exposure::on_chunks_lost(&self.chunk_replicator, &lost).await,
             PeerRequest::Replicate(ids) => self.replicate(&from, &ids).await,
             PeerRequest::Chunks(request) => self.serve_chunks(&from, request).await,
         })

@@ -105,9 +105,35 @@ pub struct ExposureState {
     pub received: BTreeSet<ChunkId>,
     /// Total size of all chunks that have arrived from other regions.
     pub received_bytes: u64,
+    /// The partitions that have lost chunks in any region, until their next verification starts.
+    pub invalidated: BTreeSet<PartitionId>,
+    /// The partitions that have lost chunks on this node since the meter last took this set.
+    pub lost: BTreeSet<PartitionId>,
+    /// The partitions in which the current scan for missing chunks has found a loss.
+    pub lost_in_scan: BTreeSet<PartitionId>,
 }
 
 impl ExposureState {
+    /// Withdraws the evidence for a partition until it has been verified again.
+    pub fn invalidate(&mut self, partition: PartitionId) {
+        self.invalidated.insert(partition);
+        self.measured.remove(&partition);
+    }
+
+    /// Records that this node has lost chunks of a partition.
+    pub fn on_lost(&mut self, partition: PartitionId) {
+        self.lost.insert(partition);
+        self.invalidate(partition);
+    }
+
+    /// Like [`Self::on_lost`], but only once per scan. A scan advances as chunks are fetched, which
+    /// can take hours, and one verification finds all the chunks that the scan will reach.
+    pub fn on_lost_in_scan(&mut self, partition: PartitionId) {
+        if self.lost_in_scan.insert(partition) {
+            self.on_lost(partition);
+        }
+    }
+
     /// Records a chunk from another region. Must precede storing the chunk, which would otherwise
     /// count as exposed.
     pub fn on_received(&mut self, id: ChunkId, bytes: usize) {
@@ -120,9 +146,10 @@ impl ExposureState {
     /// Returns whether another region has a change, and its object data unless it has a marker.
     #[must_use]
     pub fn is_replicated(&self, partition: PartitionId, change: Dot) -> bool {
-        self.witnesses.get(&partition).is_some_and(|witnesses| {
-            witnesses.verified_at.is_some() && witnesses.replicated_through(change) == change.seq
-        })
+        !self.invalidated.contains(&partition)
+            && self.witnesses.get(&partition).is_some_and(|witnesses| {
+                witnesses.verified_at.is_some() && witnesses.replicated_through(change) == change.seq
+            })
     }
 }
 

@@ -1,12 +1,12 @@
 //! Tracks the regions whose copies of a partition count as replicas, and detects when one of those
 //! copies is lost (decision 0111).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::hlc::WallTime;
-use crate::model::ids::{Incarnation, RegionId};
+use crate::model::ids::{Incarnation, NodeId, RegionId};
 use crate::model::vector::{Dot, VersionVector};
 
 /// Number of consecutive reports that must omit acknowledged changes before they count as lost.
@@ -39,6 +39,8 @@ pub struct Witnesses {
     /// Time at which the rows were last compared with these regions. While it is `None`, a version
     /// without a marker is not necessarily replicated.
     pub verified_at: Option<WallTime>,
+    /// The nodes of these regions that have yet to acknowledge that this node has lost chunks.
+    pub uninformed: BTreeSet<NodeId>,
 }
 
 impl Witnesses {

@@ -224,21 +224,48 @@ async fn hub_counts_as_the_second_region_on_every_node_of_a_spoke() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: scripts/test --full ignored"]
-async fn replica_that_loses_its_data_is_pending() {
+async fn data_is_exposed_again_when_its_second_region_loses_a_chunk() {
     let cluster = TestCluster::single_node()
         .region("eu", 1)
         .start_with_bucket()
         .await;
+    Box::pin(lose_chunks(&cluster, SIZE)).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn loss_behind_a_manifest_is_exposed_until_it_is_repaired() {
+    let cluster = TestCluster::single_node()
+        .region("eu", 1)
+        .start_with_bucket()
+        .await;
+    Box::pin(lose_chunks(&cluster, CHUNK_BYTES_MAX * (OBJECT_CHUNKS_MAX + 1))).await;
+    cluster.disk("eu-1").chunks.set_full(false);
+    until(async || status_of(cluster.node("us-1"), "a").await == "COMPLETED").await;
+    until(async || status_of(cluster.node("eu-1"), "a").await == "REPLICA").await;
+    cluster.stop().await;
+}
+
+/// Replicates an object, removes its data but not its manifest from `eu`, and checks both regions.
+async fn lose_chunks(cluster: &TestCluster, size: usize) {
+    let us = cluster.node("us-1");
     let eu = cluster.node("eu-1");
-    put(cluster.node("us-1"), "a", SIZE).await;
+    put(us, "a", size).await;
+    until(async || status_of(us, "a").await == "COMPLETED").await;
     until(async || status_of(eu, "a").await == "REPLICA").await;
+    assert!(eu.chunks().exposure().lost_in_scan.is_empty());
     eu.disk.chunks.set_full(true);
     let stored = eu.chunks().stored();
-    let ids = stored.list(None).await.unwrap().ids;
-    let is_used: IsUsed = Arc::new(|_: &ChunkId| Ok(false));
-    stored.remove(&ids, Duration::ZERO, is_used).await.unwrap();
+    for id in stored.list(None).await.unwrap().ids {
+        if stored.get(id).await.unwrap().unwrap().len() >= SIZE {
+            let is_used: IsUsed = Arc::new(|_: &ChunkId| Ok(false));
+            stored.remove(&[id], Duration::ZERO, is_used).await.unwrap();
+        }
+    }
     eu.chunks().new_references.request_rescan();
-    until(async || status_of(eu, "a").await == "PENDING").await;
-    cluster.stop().await;
+    for (node, direction) in [(eu, "incoming"), (us, "outgoing")] {
+        wait_for_bytes(node, direction, size).await;
+        assert_eq!(status_of(node, "a").await, "PENDING");
+    }
 }

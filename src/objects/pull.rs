@@ -21,6 +21,7 @@ use crate::coordinator::local_chunks::LocalChunks;
 use crate::model::chunk::Chunk;
 use crate::model::ids::NodeId;
 use crate::model::object::ChunkId;
+use crate::objects::exposure::find_losses;
 use crate::objects::pull_queue::{Pull, PullPlan};
 use crate::ports::chunks::ChunkError;
 use crate::ports::clock::{Clock as _, ClusterClock};
@@ -83,25 +84,36 @@ impl ChunkPuller {
     pub(super) async fn find_missing(&self, new_references: Option<NewReferences>) -> Result<(), ChunkError> {
         match new_references {
             None => {}
-            Some(NewReferences::Unknown) => self.chunks.backlog().start_scan(),
+            Some(NewReferences::Unknown) => self.start_scan(),
             Some(NewReferences::Chunks(chunks)) => match self.chunks.with_listed(chunks).await? {
                 Some(chunks) => {
                     let missing = self.chunks.missing(chunks).await?;
-                    let missing = missing.into_values().flatten();
+                    let missing: Vec<ChunkId> = missing.into_values().flatten().collect();
+                    for partition in find_losses(&self.replicator, &missing).await? {
+                        self.chunks.exposure().on_lost(partition);
+                    }
                     self.chunks.backlog().insert(missing, self.clock.tick());
                 }
-                None => self.chunks.backlog().start_scan(),
+                None => self.start_scan(),
             },
         }
         let after = self.chunks.backlog().scan_cursor(self.clock.tick());
         if let Some(after) = after {
             let started_at = Instant::now();
             let found = self.chunks.missing_after(after).await?;
+            for partition in find_losses(&self.replicator, &found.ids).await? {
+                self.chunks.exposure().on_lost_in_scan(partition);
+            }
             let now = self.clock.tick();
             self.chunks.backlog().on_scan_page(found.ids, found.next, now);
             self.throttle(started_at).await;
         }
         Ok(())
+    }
+
+    fn start_scan(&self) {
+        self.chunks.exposure().lost_in_scan.clear();
+        self.chunks.backlog().start_scan();
     }
 
     /// Sends each chunk to `found` with the cheapest source that has it, and reschedules the other

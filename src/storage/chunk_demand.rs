@@ -8,7 +8,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::partition_set::PartitionSet;
-use crate::model::rows::{ObjectSummary, Row, manifests_of};
+use crate::model::rows::{ObjectSummary, Row, chunked_versions, manifests_of};
 use crate::model::storage_class::{Demand, Tier};
 use crate::model::workspace::RowSource as _;
 use crate::ports::store::{Family, Store, WriteSet};
@@ -16,6 +16,7 @@ use crate::storage::chunk_references::{all_needed_by, reference_key};
 use crate::storage::pack_catalog::{PackCatalog, continue_if};
 use crate::storage::partition::{ObjectReader, ReadError, StoredRows, read_value, scan};
 use crate::wire::keys::chunks as keys;
+use crate::wire::keys::exposure::Unconfirmed;
 use crate::wire::keys::references::Referrer;
 use crate::wire::keys::row::{KeyRange, RowKey};
 use crate::wire::packs::decode;
@@ -87,6 +88,57 @@ impl DemandReader<'_> {
             _ => Ok(false),
         }
     }
+}
+
+/// Returns the partitions that need a missing chunk, unless the chunk has yet to arrive or is in a
+/// pack. It had arrived if the chunk store has indexed it, or if its version is confirmed.
+pub(super) fn partitions_that_had(
+    store: &dyn Store,
+    chunk: &ChunkId,
+    is_indexed: bool,
+) -> Result<BTreeSet<PartitionId>, ReadError> {
+    let mut had_arrived = is_indexed;
+    if let Some((pack, _)) = PackCatalog(store).locate(chunk)? {
+        if pack.is_active() {
+            return Ok(BTreeSet::new());
+        }
+        had_arrived |= pack.is_lost();
+    }
+    let mut partitions = BTreeSet::new();
+    for key in all_needed_by(store, chunk, ROWS_MAX)? {
+        had_arrived = had_arrived || is_confirmed(store, &key, chunk)?;
+        partitions.insert(key.partition);
+    }
+    Ok(if had_arrived { partitions } else { BTreeSet::new() })
+}
+
+/// Returns whether a row has a version that contains `chunk` and has no [`Unconfirmed`] marker.
+fn is_confirmed(store: &dyn Store, key: &RowKey, chunk: &ChunkId) -> Result<bool, ReadError> {
+    let rows = StoredRows {
+        store,
+        partition: key.partition,
+    };
+    let row = match rows.row(&key.row) {
+        Ok(Some(row)) => row,
+        Ok(None) | Err(ReadError::Decode(_)) => return Ok(false),
+        Err(error) => return Err(error),
+    };
+    for ((hlc, dot), data) in chunked_versions(&row) {
+        if store
+            .get(Family::Chunks, &Unconfirmed::key_of(key.partition, hlc, dot))?
+            .is_some()
+        {
+            continue;
+        }
+        for direct in data.chunks() {
+            let listing = reference_key(*chunk, Referrer::Manifest(direct));
+            if direct == *chunk || store.get(Family::References, &listing)?.is_some() {
+                // An overwrite also deletes the marker, so the row must still be unchanged.
+                return Ok(rows.row(&key.row)?.as_ref() == Some(&row));
+            }
+        }
+    }
+    Ok(false)
 }
 
 /// Returns whether the reference index has the chunks that a manifest lists.

@@ -28,7 +28,7 @@ use crate::model::quarantine::{Evidence, Release};
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
 use crate::ports::clock::Clock;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet, commit};
-use crate::storage::chunk_demand::{DemandReader, is_expanded, unexpanded_manifests};
+use crate::storage::chunk_demand::{DemandReader, is_expanded, partitions_that_had, unexpanded_manifests};
 use crate::storage::chunk_markers::{Change, Garbage, GarbageScan, marker, read_releases, release_unknown};
 use crate::storage::chunk_references::{
     PART_MARKER, ReferenceStatus, Referrers, manifest_references, needed_by, reference_key, referenced_after,
@@ -160,6 +160,36 @@ impl NodeChunks {
             Ok(missing)
         };
         Ok(self.read_index(read).await?)
+    }
+
+    /// Returns the partitions that need any of the `missing` chunks that this node once had.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn partitions_that_lost(
+        &self,
+        missing: Vec<ChunkId>,
+    ) -> Result<BTreeSet<PartitionId>, ChunkError> {
+        let infos = self.chunks.describe(&missing).await?;
+        let read = move |store: &dyn Store| {
+            let mut lost: BTreeMap<ChunkId, BTreeSet<PartitionId>> = BTreeMap::new();
+            for (chunk, info) in missing.into_iter().zip(infos) {
+                let partitions = partitions_that_had(store, &chunk, info.is_some()).map_err(store_error)?;
+                if !partitions.is_empty() {
+                    lost.insert(chunk, partitions);
+                }
+            }
+            Ok(lost)
+        };
+        let lost = self.read_index(read).await?;
+        if lost.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        // A chunk may have arrived in the meantime.
+        let ids: Vec<ChunkId> = lost.keys().copied().collect();
+        let present = self.chunks.has(&ids).await?;
+        let absent = lost.into_values().zip(present).filter(|(_, present)| !present);
+        Ok(absent.flat_map(|(partitions, _)| partitions).collect())
     }
 
     /// Removes the chunks whose replicas a pack makes unnecessary.

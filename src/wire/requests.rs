@@ -95,6 +95,8 @@ pub enum PeerRequest {
     Replicate(Vec<ChunkId>),
     /// Returns the node's recent traffic on each capped link. Used at feature level 3.
     LinkUsage,
+    /// Announces that the sender has lost chunks of these partitions. Used at feature level 3.
+    ChunksLost(Vec<PartitionId>),
 }
 
 /// A request to the leader of some partitions. The response is a `Result` with a [`Frontier`].
@@ -200,6 +202,7 @@ impl PeerRequest {
             | Self::Log(..)
             | Self::LogEnds
             | Self::LinkUsage
+            | Self::ChunksLost(_)
             | Self::Barrier(_)
             | Self::Relay(_)
             | Self::Replicate(_)

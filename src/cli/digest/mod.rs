@@ -10,6 +10,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::api::v1::cluster::digest::Digest;
+use crate::api::v1::cluster::exposure::Exposure;
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
@@ -20,6 +21,10 @@ use compare::{Comparison, Verdict, compare};
 
 /// Interval between polls with `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Time for which equal regions can confirm their object data without `--wait`. The exposure is
+/// measured once per second.
+const MEASUREMENT_WAIT: Duration = Duration::from_secs(3);
 
 /// Number of hex digits of a root hash to display. 48 bits are enough to distinguish roots
 /// visually. The comparison uses the full hash.
@@ -55,20 +60,19 @@ struct Survey {
 /// Runs `digest`.
 pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<Outcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
-    let deadline = args
-        .wait
-        .map(|seconds| tokio::time::Instant::now() + Duration::from_secs(seconds));
+    let deadline = tokio::time::Instant::now() + args.wait.map_or(MEASUREMENT_WAIT, Duration::from_secs);
     let selected = context.connection.options.placement;
     loop {
         let mut report = Report::fetch(&nodes, selected.is_some_and(|name| !name.is_global())).await;
         if selected.is_none() {
             report.add_placements(&nodes).await;
         }
+        let may_wait = args.wait.is_some() || report.json["equal"] == true;
         if report.json["equal"] == true {
-            report.add_object_data(&nodes, &args).await;
+            report.add_object_data(&nodes).await;
         }
         let is_equal = report.json["equal"] == true;
-        if is_equal || deadline.is_none_or(|deadline| tokio::time::Instant::now() >= deadline) {
+        if is_equal || !may_wait || tokio::time::Instant::now() >= deadline {
             context.show(&report.json, &report.lines.join("\n"))?;
             return Ok(Outcome::from(is_equal));
         }
@@ -98,8 +102,8 @@ impl Report {
     }
 
     /// Withdraws the verdict unless every region has the data of its objects. Digests cover only the
-    /// metadata. Only `--wait` requires a current measurement.
-    async fn add_object_data(&mut self, nodes: &[SurveyTarget], args: &DigestArgs) {
+    /// metadata.
+    async fn add_object_data(&mut self, nodes: &[SurveyTarget]) {
         let fetch = async |client: &Client, region: Option<&str>| client.status(region).await;
         let mut waiting: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for SurveyResult { endpoint, result, .. } in survey::query_all(nodes, fetch).await {
@@ -107,17 +111,10 @@ impl Report {
                 waiting.entry(endpoint.name()).or_default();
                 continue;
             };
-            match &status.exposure {
-                Some(measured)
-                    if (args.wait.is_some() && !measured.is_current) || measured.incoming.bytes > 0 =>
-                {
-                    waiting.insert(status.region.clone(), exposure::lines(&status.region, measured));
-                }
-                // Covers chunks that were lost after they arrived, and feature levels below 3.
-                _ if status.missing_chunks > 0 => {
-                    waiting.entry(status.region).or_default();
-                }
-                _ => {}
+            let measured = status.exposure.as_ref();
+            if !has_object_data(measured, status.missing_chunks) {
+                let lines = measured.map(|measured| exposure::lines(&status.region, measured));
+                waiting.insert(status.region, lines.unwrap_or_default());
             }
         }
         if waiting.is_empty() {
@@ -187,6 +184,12 @@ impl Survey {
     }
 }
 
+/// Returns whether a region is known to have the data of all its objects. Below feature level 3,
+/// there is no measurement.
+fn has_object_data(measured: Option<&Exposure>, missing_chunks: u64) -> bool {
+    missing_chunks == 0 && measured.is_none_or(|measured| measured.is_current && measured.incoming.bytes == 0)
+}
+
 fn describe(survey: &Survey, comparison: &Comparison) -> Vec<String> {
     let names = survey.digests.keys().chain(survey.missing.keys());
     let width = names.map(|name| name.chars().count()).max().unwrap_or(0);
@@ -253,6 +256,7 @@ mod tests {
     use super::*;
     use crate::cli::client::ClientError;
     use crate::cli::endpoints::{BaseUrl, Endpoint};
+    use crate::model::exposure::TransferBacklog;
 
     /// Returns the text and JSON output for the given root hashes. `None` is a node that did not
     /// respond.
@@ -277,6 +281,29 @@ mod tests {
         let survey = Survey::from_responses(responses.iter().map(response).collect());
         let comparison = compare(&survey.digests, survey.missing.len());
         (describe(&survey, &comparison), as_json(&survey, &comparison))
+    }
+
+    #[test]
+    fn object_data_requires_a_current_measurement_without_a_backlog() {
+        for (is_current, bytes, missing_chunks, expected) in [
+            (true, 0, 0, true),
+            (false, 0, 0, false),
+            (true, 1, 0, false),
+            (true, 0, 1, false),
+        ] {
+            let incoming = TransferBacklog {
+                bytes,
+                ..TransferBacklog::default()
+            };
+            let measured = Exposure {
+                outgoing: TransferBacklog::default().into(),
+                incoming: incoming.into(),
+                unmeasured_partitions: 0,
+                is_current,
+            };
+            assert_eq!(has_object_data(Some(&measured), missing_chunks), expected);
+            assert_eq!(has_object_data(None, missing_chunks), missing_chunks == 0);
+        }
     }
 
     #[test]

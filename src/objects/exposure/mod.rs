@@ -4,6 +4,7 @@
 //! markers, and deletes those whose chunks are both on this node and in another region. Every
 //! replica maintains its markers, but only a partition's leader reports them.
 
+mod losses;
 mod pass;
 mod prober;
 mod records;
@@ -27,6 +28,7 @@ use crate::storage::Database;
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use crate::wire::keys::exposure::Unconfirmed;
 use crate::wire::keys::row::RowKey;
+pub(super) use losses::find_losses;
 use pass::{Pass, Queue};
 use prober::{Budget, Prober};
 use records::RecordMeter;
@@ -73,7 +75,14 @@ pub(crate) struct ExposureMeter {
 impl Worker for ExposureMeter {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         let inputs = self.inputs();
-        if self.idle_at.as_ref() == Some(&inputs) && self.skipped_passes < IDLE_PASSES_MAX {
+        let is_valid = self
+            .replicator
+            .local_chunks
+            .chunks
+            .exposure()
+            .invalidated
+            .is_empty();
+        if is_valid && self.idle_at.as_ref() == Some(&inputs) && self.skipped_passes < IDLE_PASSES_MAX {
             self.skipped_passes += 1;
             self.update_rates(&mut ExposureReport::default());
             return Ok(Next::After(INTERVAL));
@@ -126,12 +135,17 @@ impl ExposureMeter {
         let mut pass = Pass::new(Arc::clone(&self.replicator));
         self.prober.start_pass();
         self.records.load(&self.replicator).await?;
+        let mut has_changed = false;
         if inputs.is_enabled {
             pass.cover_local_replicas();
             for partition in self.records.update_witnesses(&self.replicator) {
                 self.unverified.remove(&partition);
                 self.prober.discard_confirmations();
             }
+            has_changed |= self.save_witnesses();
+            let announced_at = Instant::now();
+            has_changed |= losses::announce(&self.replicator, &mut self.records.witnesses).await;
+            pass.waited += announced_at.elapsed();
             self.verify_rows(&mut pass).await?;
             self.records.measure(&self.replicator, &mut pass).await?;
         } else {
@@ -139,7 +153,7 @@ impl ExposureMeter {
             self.unverified.clear();
             self.prober.discard_confirmations();
         }
-        let has_changed = self.records.save(&self.replicator.database);
+        has_changed |= self.save_witnesses();
         let mut next = Some(Unconfirmed::range_after(None));
         while let Some(range) = next {
             let database = &self.replicator.database;
@@ -167,6 +181,38 @@ impl ExposureMeter {
         let work = started_at.elapsed().saturating_sub(pass.waited);
         let pause = (work * PAUSE_FACTOR).min(PAUSE_PER_CHUNK_MAX * pass.chunks);
         Ok(pause.max(INTERVAL))
+    }
+
+    /// Applies the reported losses of chunks to the witnesses, and stores them. Returns whether they
+    /// have changed or a verification is due.
+    fn save_witnesses(&mut self) -> bool {
+        let mut state = self.replicator.local_chunks.chunks.exposure();
+        let lost = std::mem::take(&mut state.lost);
+        let invalidated = std::mem::take(&mut state.invalidated);
+        for partition in &invalidated {
+            state.witnesses.remove(partition);
+            let Some(witnesses) = self.records.witnesses.get_mut(partition) else {
+                continue;
+            };
+            witnesses.verified_at = None;
+            if lost.contains(partition) {
+                witnesses.uninformed = self
+                    .replicator
+                    .peers
+                    .links()
+                    .map(|link| link.peer().node)
+                    .collect();
+            }
+            if self.unverified.contains_key(partition) {
+                // All losses during a verification share the next one.
+                state.invalidated.insert(*partition);
+            } else {
+                state.received.clear();
+                self.prober.discard_confirmations();
+            }
+        }
+        drop(state);
+        self.records.save(&self.replicator.database) || !invalidated.is_empty()
     }
 
     /// Compares the next rows of the unverified partitions with the other regions, and restores the
@@ -242,7 +288,7 @@ impl ExposureMeter {
         self.update_rates(&mut report);
         self.covered = local.partitions.ids().filter(|id| pass.covers(*id)).collect();
         let mut state = local.chunks.exposure();
-        state.measured.clone_from(&pass.led);
+        state.measured = &pass.led - &state.invalidated;
         state
             .measured
             .retain(|partition| self.records.verified_at(*partition).is_some());

@@ -320,9 +320,10 @@ function exposure(regions) {
     const data = region[direction];
     if (!data || (!data.bytes && region.unmeasured_partitions)) return badge("unknown");
     if (!data.bytes) return muted("None");
+    const stalled = data.oldest_ms < 15_000 ? "measuring the rate" : "no progress";
     const progress =
       data.catch_up_ms === null
-        ? "no progress"
+        ? stalled
         : `${bytes(data.bytes_per_second)}/s, ${duration(data.catch_up_ms)} left`;
     return [
       h("strong", region.unmeasured_partitions ? "At least " : "", bytes(data.bytes)),

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 /// Delay that indicates a queue. Exceeds the 2 ms bursts of quinn's pacer.
 pub(super) const QUEUE_MIN: Duration = Duration::from_millis(3);
+/// Largest buffer that bursts can overflow before a standing queue forms.
+const SHALLOW_MAX: Duration = Duration::from_millis(15);
 /// Longest time for which a busy receiver typically delays packets.
 const STALL_MAX: Duration = Duration::from_millis(40);
 /// Time between two retained delay samples.
@@ -95,15 +97,22 @@ impl Ceiling {
         };
         if queue < QUEUE_MIN {
             self.lift(now + LOSSY_PERIOD);
-        } else if sent > self.ignored_until && self.standing_queue(sent) >= QUEUE_MIN {
+        } else if sent > self.ignored_until && self.is_overflow(sent, queue) {
             let used_bytes = self.bytes().min(window_bytes as f64);
             self.spare_bytes = SPARE_BACKOFF * used_bytes;
             self.claim_bytes = CLAIM_BACKOFF * self.claim_bytes.min(used_bytes);
-            self.queue_target = QUEUE_MIN.max(queue / 4);
+            self.queue_target = (queue / 4).max(QUEUE_MIN / 2);
             self.rounds_without_queue = 0.0;
             // The window takes part of a round trip to shrink.
             self.ignored_until = now + (now - sent) / 2;
         }
+    }
+
+    /// Returns whether a packet that was lost behind `queue` met a full buffer. A shallow buffer
+    /// overflows without a standing queue, but no recent packet has then waited much longer.
+    fn is_overflow(&self, sent: Instant, queue: Duration) -> bool {
+        let limit = SHALLOW_MAX.min(queue + QUEUE_MIN / 2);
+        self.standing_queue(sent) >= QUEUE_MIN || self.samples.iter().all(|(_, delay)| *delay <= limit)
     }
 
     /// Removes the ceiling, and ignores the overflows of packets sent before `until`.
@@ -130,6 +139,13 @@ impl Ceiling {
         } else {
             self.rounds_without_queue = 0.0;
         }
-        self.spare_bytes = (self.bytes() * (1.0 + step) + CLAIM_STEP_BYTES).min(2.0 * window_bytes as f64);
+        // A ceiling far above the window would let each probe overflow the buffer.
+        let headroom = if self.rounds_without_queue > 0.0 {
+            1.0
+        } else {
+            self.queue_target.div_duration_f64(base_rtt)
+        };
+        let limit_bytes = (1.0 + headroom) * window_bytes as f64;
+        self.spare_bytes = (self.bytes() * (1.0 + step) + CLAIM_STEP_BYTES).min(limit_bytes);
     }
 }

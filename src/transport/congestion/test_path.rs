@@ -122,6 +122,8 @@ pub(super) struct Outcome {
     pub(super) shares: Vec<f64>,
     /// Highest round-trip time, as a multiple of the idle round-trip time.
     pub(super) peak_delay: f64,
+    /// Median round-trip time, as a multiple of the idle round-trip time.
+    pub(super) median_delay: f64,
     /// Share of packets that were lost.
     pub(super) loss: f64,
 }
@@ -145,6 +147,8 @@ pub(super) struct Path {
     pub(super) is_policed: bool,
     /// Mean time for which the receiver does not read its socket, which happens a quarter of the time.
     pub(super) receiver_stall: Duration,
+    /// Capacity of the receiver's socket buffer.
+    pub(super) socket_packets: usize,
     stall: Range<Instant>,
     /// Times at which the packets in the receiver's socket buffer are read.
     socket: VecDeque<Instant>,
@@ -171,6 +175,7 @@ impl Path {
             is_idle: false,
             is_policed: false,
             receiver_stall: Duration::ZERO,
+            socket_packets: SOCKET_PACKETS,
             stall: now..now,
             socket: VecDeque::new(),
             loss,
@@ -210,7 +215,7 @@ impl Path {
 
     pub(super) fn run(&mut self, seconds: u64) -> Outcome {
         let mut shares = vec![0.0; self.flows.len()];
-        let mut peak_rtt = Duration::ZERO;
+        let mut rtts = Vec::new();
         let mut lost = 0.0;
         let packet_share = self.packet_seconds() / seconds as f64;
         for tick in 0..seconds * 1_000 {
@@ -225,13 +230,15 @@ impl Path {
                     lost += packet_share;
                 } else {
                     shares[packet.flow] += packet_share;
-                    peak_rtt = peak_rtt.max(self.now - packet.sent);
+                    rtts.push(self.now - packet.sent);
                 }
             }
             self.send();
         }
+        let middle = rtts.len() / 2;
         Outcome {
-            peak_delay: peak_rtt.div_duration_f64(self.rtt),
+            peak_delay: rtts.iter().max().unwrap().div_duration_f64(self.rtt),
+            median_delay: rtts.select_nth_unstable(middle).1.div_duration_f64(self.rtt),
             loss: lost / (lost + shares.iter().sum::<f64>()),
             shares,
         }
@@ -283,7 +290,7 @@ impl Path {
         }
         let read_count = self.socket.partition_point(|read| *read <= arrival);
         self.socket.drain(..read_count);
-        if self.socket.len() == SOCKET_PACKETS {
+        if self.socket.len() == self.socket_packets {
             return false;
         }
         let awake = if self.stall.contains(&arrival) {

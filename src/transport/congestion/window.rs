@@ -6,6 +6,7 @@
 //!
 //! - The gain rests at [`CRUISE_GAIN`], which leaves most of the bottleneck's buffer to other flows.
 //! - The gain rises while no queue forms, and falls under heavy loss. Random loss is ignored.
+//! - A *trim* lowers the gain while Atoll's own queue would delay its small messages.
 //! - A [`Ceiling`] limits the window after the buffer has overflowed.
 //! - A periodic *probe* raises the gain for one round to claim a share of a contended link.
 //! - A periodic *drain* lowers the gain to measure the round-trip time without Atoll's own queue.
@@ -32,6 +33,14 @@ const STARTUP_GAIN: f64 = 2.0;
 const STARTUP_ROUNDS: u64 = 20;
 /// Gain on a full link. The resulting queue keeps the link busy while a thread is descheduled.
 const CRUISE_GAIN: f64 = 1.1;
+/// Most that is subtracted from that gain while Atoll alone builds a queue. The highest recent rate
+/// overstates the bandwidth if acknowledgments are irregular or several connections share the link.
+const TRIM_MAX: f64 = 0.2;
+/// Most that the trim grows per round. Small, so that a probe or a stall has little effect.
+const TRIM_STEP: f64 = 0.03;
+/// Most jitter that counts as a queue. Jitter alone must not lower the gain, or a busy host would
+/// leave the link idle.
+const JITTER_MAX: f64 = 0.04;
 /// Factor by which a probe tries to exceed the estimated bandwidth.
 const PROBE_FACTOR: f64 = 1.2;
 /// Highest gain of a probe. Bounds the queue that any number of connections build together.
@@ -74,6 +83,8 @@ pub(super) struct Ack {
 struct Span {
     start: Instant,
     min_rtt: Duration,
+    /// Sum of the round-trip times of all acknowledged bytes.
+    byte_seconds: f64,
     acked_bytes: u64,
     lost_bytes: u64,
     app_limited_bytes: u64,
@@ -84,6 +95,7 @@ impl Span {
         Self {
             start,
             min_rtt: Duration::MAX,
+            byte_seconds: 0.0,
             acked_bytes: 0,
             lost_bytes: 0,
             app_limited_bytes: 0,
@@ -92,10 +104,16 @@ impl Span {
 
     fn record(&mut self, ack: Ack) {
         self.min_rtt = self.min_rtt.min(ack.now - ack.sent);
+        self.byte_seconds += ack.bytes as f64 * (ack.now - ack.sent).as_secs_f64();
         self.acked_bytes += ack.bytes;
         if ack.app_limited {
             self.app_limited_bytes += ack.bytes;
         }
+    }
+
+    /// Returns the share by which the mean round-trip time exceeds the lowest.
+    fn jitter(&self) -> f64 {
+        self.byte_seconds / (self.acked_bytes as f64 * self.min_rtt.as_secs_f64()) - 1.0
     }
 
     /// Returns whether data was waiting to be sent for most of the span.
@@ -111,6 +129,8 @@ pub(super) struct Window {
     /// Size that `bytes` approaches with each acknowledgment.
     target_bytes: u64,
     gain: f64,
+    /// Amount subtracted from `gain` between probes.
+    trim: f64,
     bandwidth: Bandwidth,
     /// Lowest round-trip time since the start of the last completed drain.
     base_rtt: Duration,
@@ -151,6 +171,7 @@ impl Window {
             bytes: INITIAL_BYTES,
             target_bytes: INITIAL_BYTES,
             gain: STARTUP_GAIN,
+            trim: 0.0,
             bandwidth: Bandwidth::new(now),
             base_rtt: Duration::MAX,
             lowest_rtt: Duration::MAX,
@@ -245,6 +266,7 @@ impl Window {
     pub(super) fn back_off(&mut self, now: Instant, sent: Instant) {
         if sent > self.last_backoff {
             self.last_backoff = now;
+            self.trim = 0.0;
             self.gain = (self.gain.min(CRUISE_GAIN) * BACKOFF).max(DRAIN_GAIN);
         }
     }
@@ -297,12 +319,11 @@ impl Window {
     fn finish_drain(&mut self, now: Instant) {
         let next = Span::new(now + until_next_drain(now - self.drain.start));
         let drain = std::mem::replace(&mut self.drain, next);
-        let has_foreign_queue = drain.min_rtt > self.lowest_rtt + QUEUE_MIN;
+        self.base_rtt = drain.min_rtt;
         let change = drain.min_rtt.abs_diff(self.loaded_rtt);
-        if has_foreign_queue && change < self.loaded_rtt.mul_f64(CROWDED_OUT_CHANGE) {
+        if self.has_foreign_queue() && change < self.loaded_rtt.mul_f64(CROWDED_OUT_CHANGE) {
             self.ceiling.lift(next.start);
         }
-        self.base_rtt = drain.min_rtt;
         self.refilled = now + (self.base_rtt * 5 / 2).min(DRAIN_INTERVAL / 4);
         self.loss.on_drain(drain.acked_bytes, drain.lost_bytes);
     }
@@ -321,14 +342,14 @@ impl Window {
         } else if self.is_saturated() {
             // Without a queue, either bandwidth is free or acknowledgments arrive in bursts.
             // A larger window is the remedy for both.
-            let step = QUEUE_RATIO - self.delay_ratio;
+            let step = QUEUE_RATIO - self.delay_ratio - round.jitter().min(JITTER_MAX);
             let applies = if step > 0.0 {
-                self.bytes_at(self.gain) < self.ceiling.bytes() as u64
+                self.bytes_at(self.gain - self.trim) < self.ceiling.bytes() as u64
             } else {
                 !self.bandwidth.is_growing()
             };
             if applies {
-                self.gain = (self.gain + step).clamp(CRUISE_GAIN, STARTUP_GAIN);
+                self.adjust_gain(step);
             }
         }
         if self.is_saturated() {
@@ -337,6 +358,25 @@ impl Window {
                 self.ceiling.on_round(round.min_rtt, self.base_rtt, self.bytes);
             }
         }
+    }
+
+    /// Changes the trimmed gain by `step`. Trimming on a contended link would cede it to TCP.
+    fn adjust_gain(&mut self, step: f64) {
+        let gain = self.gain - self.trim + step;
+        self.gain = gain.clamp(CRUISE_GAIN, STARTUP_GAIN);
+        let is_contended = self.has_foreign_queue() || self.delay_ratio > CRUISE_GAIN * PROBE_FACTOR;
+        self.trim = if is_contended {
+            0.0
+        } else {
+            (CRUISE_GAIN - gain)
+                .min(self.trim + TRIM_STEP)
+                .clamp(0.0, TRIM_MAX)
+        };
+    }
+
+    /// Returns whether a queue remained during the last drain.
+    fn has_foreign_queue(&self) -> bool {
+        self.base_rtt > self.lowest_rtt + QUEUE_MIN
     }
 
     fn current_gain(&self, now: Instant) -> f64 {
@@ -349,7 +389,7 @@ impl Window {
                 .min(PROBE_GAIN_MAX)
                 .max(self.gain)
         } else {
-            self.gain
+            self.gain - self.trim
         }
     }
 

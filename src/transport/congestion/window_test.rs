@@ -25,8 +25,43 @@ fn fills_lossy_links_with_a_short_queue() {
 }
 
 #[test]
+fn irregular_acknowledgments_do_not_lengthen_the_queue() {
+    for connections in [1, 9] {
+        let mut path = Path::new(200, 100.0, 0.01);
+        path.wake_interval_ms = 2;
+        path.receiver_stall = Duration::from_millis(3);
+        path.socket_packets = 5_000;
+        (1..connections).for_each(|_| path.add_atoll());
+        let outcome = saturated(path).run(15);
+        assert!(
+            outcome.utilization() > 0.93 && outcome.median_delay < 1.1,
+            "{outcome:?}"
+        );
+    }
+}
+
+#[test]
+fn tcp_gains_a_share_behind_a_shallow_buffer() {
+    for (connections, buffer_ms) in [(1, 5), (9, 10)] {
+        let mut path = Path::new(100, 50.0, 0.0);
+        path.buffer = Duration::from_millis(buffer_ms);
+        (0..connections).for_each(|_| path.add_atoll());
+        path.run(4);
+        path.add_tcp(Tcp::Cubic);
+        path.run(30);
+        let outcome = path.run(30);
+        assert!(outcome.shares[connections] > 0.2, "{buffer_ms} ms: {outcome:?}");
+    }
+}
+
+#[test]
 fn shares_the_link_with_tcp() {
-    for (connections, buffer_ms, tcp) in [(1, 100, Tcp::Reno), (9, 25, Tcp::Cubic), (1, 10, Tcp::Reno)] {
+    for (connections, buffer_ms, tcp) in [
+        (1, 100, Tcp::Reno),
+        (9, 25, Tcp::Cubic),
+        (1, 25, Tcp::Reno),
+        (1, 10, Tcp::Reno),
+    ] {
         let mut path = Path::new(100, 50.0, 0.0);
         path.buffer = Duration::from_millis(buffer_ms);
         (0..connections).for_each(|_| path.add_atoll());

@@ -15,8 +15,10 @@ mod handle;
 mod heartbeat;
 mod message;
 mod pump;
+mod receipts;
 #[cfg(test)]
 mod route_test;
+mod session;
 mod shared;
 mod streams;
 

@@ -1,35 +1,31 @@
-//! The state of a running shipper, which routes partitions, schedules batches and heartbeats, and
-//! handles the peer's receipts.
+//! The state of a running shipper, which routes partitions and schedules batches and heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use ractor::ActorRef;
-use tokio::sync::mpsc;
 
 use crate::model::hubs::routes::Announcement;
 use crate::model::ids::{PartitionId, RegionId};
-use crate::model::mutation::{self, Mutation};
 use crate::model::raft::Term;
 use crate::model::replication::outbox::{Hold, LaneKind, Outbox};
 use crate::model::replication::pace::{BatchPacer, ShipTiming};
 use crate::model::tick::Tick;
-use crate::model::vector::{Dot, VersionVector};
-use crate::partition::PartitionMessage;
 use crate::ports::blocking::BlockingTaskError;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::replication::shipper::backlog::{self, PreparedBatch};
 use crate::replication::shipper::batches::{self, BatchBudget, Collected, Frame, PartitionSpans};
 use crate::replication::shipper::heartbeat::{ControlStream, HeartbeatSender};
+use crate::replication::shipper::receipts::{RETRY_DELAY, ReceiptHandler};
+use crate::replication::shipper::session::{Session, send_batch};
 use crate::replication::shipper::{Connected, ShipperMessage, ShipperShared};
-use crate::topology::link::{Link, QUARANTINE};
+use crate::topology::link::Link;
 use crate::topology::peer_region::PeerRegion;
 use crate::wire::batch::Packer;
-use crate::wire::messages::{Message, PartitionVector, Rewind, RewindReason};
+use crate::wire::messages::PartitionVector;
 
 /// Maximum number of batches shipped per actor message, which keeps the actor responsive.
 const BATCHES_PER_TURN_MAX: usize = 8;
@@ -39,28 +35,6 @@ const INLINE_COMPRESSION_BYTES_MAX: usize = 32 * 1024;
 /// Delay for coalescing closed timestamp updates, so that a busy region sends about 100 per second
 /// instead of thousands.
 const CLOSED_TIMESTAMP_DELAY: Duration = Duration::from_millis(10);
-/// Delay before retrying a partition that the peer rejected or whose log could not be read.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// The channels of an established connection. Dropping them closes the connection.
-struct Session {
-    control: ControlStream,
-    lanes: Vec<mpsc::Sender<Bytes>>,
-}
-
-impl Session {
-    fn regular_lanes(&self) -> u16 {
-        u16::try_from(self.lanes.len() - 2).expect("the lane count fits in a u8")
-    }
-
-    fn kind_of(&self, lane: u16) -> LaneKind {
-        match lane.checked_sub(self.regular_lanes()) {
-            None => LaneKind::Regular,
-            Some(0) => LaneKind::Express,
-            Some(_) => LaneKind::Bulk,
-        }
-    }
-}
 
 /// State of a shipper actor.
 pub(super) struct Shipper {
@@ -69,6 +43,7 @@ pub(super) struct Shipper {
     peer: Arc<PeerRegion>,
     link: Arc<Link>,
     outbox: Outbox,
+    receipts: ReceiptHandler,
     /// Whether the peer is reached through hubs, which then deliver the commits and heartbeats.
     is_tunneled: bool,
     /// The regions whose commits are shipped to the peer.
@@ -119,6 +94,10 @@ impl Shipper {
             is_tunneled,
             origins: if is_tunneled { Vec::new() } else { vec![local] },
             routes: None,
+            receipts: ReceiptHandler {
+                shared: Arc::clone(&shared),
+                link: Arc::clone(&link),
+            },
             myself,
             shared,
             peer,
@@ -174,7 +153,11 @@ impl Shipper {
             ShipperMessage::BacklogRead(lane, prepared) => self.ship_backlog(lane, prepared?).await?,
             ShipperMessage::PumpLane => self.pump_lane().await?,
             ShipperMessage::Acknowledged(vectors) => self.handle_vectors(&vectors).await?,
-            ShipperMessage::Rewound(rewind) => self.handle_rewound(rewind),
+            ShipperMessage::Rewound(rewind) => {
+                self.receipts
+                    .handle_rewound(&mut self.outbox, &self.origins, rewind);
+                self.schedule_pump(self.shared.replication.batch_delay);
+            }
             ShipperMessage::PeerAdvanced(vectors) => self.handle_heartbeat(&vectors).await?,
             ShipperMessage::LeadersChanged => self.route().await?,
             ShipperMessage::Heartbeat => {
@@ -195,7 +178,7 @@ impl Shipper {
         let count = self.shared.identity.partitions.get();
         let control = ControlStream::new(control, !self.shared.peers.routing.layout.is_mesh());
         self.session = Some(Session { control, lanes });
-        self.check_for_lost_changes(&vectors);
+        self.receipts.check_for_lost_changes(&vectors);
         // Record the peer's version vectors before its first heartbeat, so that a node that just
         // started can detect missing changes.
         self.peer.on_vectors(
@@ -210,7 +193,7 @@ impl Shipper {
         );
         self.outbox.restart(vectors);
         for partition in self.shared.identity.partitions.ids() {
-            self.publish_watermark(partition);
+            self.receipts.publish_watermark(&mut self.outbox, partition);
         }
         self.follow_routes();
         self.heartbeat();
@@ -244,37 +227,6 @@ impl Shipper {
         }
     }
 
-    /// Detects changes that this region wrote and the peer still has, but that this node has lost.
-    /// Notifies the affected partition before it reuses their sequence numbers.
-    ///
-    /// The check is skipped in multi-node regions, where the node is more likely just lagging.
-    /// Those regions detect data loss when they process heartbeats.
-    fn check_for_lost_changes(&self, vectors: &[PartitionVector]) {
-        if !self.shared.groups.is_single_node() {
-            return;
-        }
-        let local = self.shared.identity.region;
-        for (partition, vector) in vectors {
-            let Some(handle) = self.shared.handles.get(usize::from(partition.0)) else {
-                continue;
-            };
-            let applied = self
-                .shared
-                .partitions
-                .read(*partition, |view| view.vector.clone());
-            let missing: VersionVector = vector
-                .iter()
-                .filter(|dot| dot.replica.region == local && !applied.covers(dot))
-                .collect();
-            if !missing.is_empty() {
-                handle.send(PartitionMessage::CatchUp {
-                    holder: self.peer.region(),
-                    vector: missing,
-                });
-            }
-        }
-    }
-
     /// Recomputes routing after a possible leadership change in either region. A partition is
     /// shipped only if both nodes lead it, and resumes from the peer's reported version vector.
     async fn route(&mut self) -> Result<(), BlockingTaskError> {
@@ -292,7 +244,7 @@ impl Shipper {
             let is_led_locally = is_alone || self.led.contains_key(&partition);
             if self.outbox.route(partition, is_led_locally && is_led_by_peer) {
                 is_new = true;
-                self.publish_watermark(partition);
+                self.receipts.publish_watermark(&mut self.outbox, partition);
             }
         }
         if is_new {
@@ -514,7 +466,7 @@ impl Shipper {
             .blocking
             .run_background_if(is_large, pack)
             .await?;
-        self.send_batch(&sender, collected, frame);
+        send_batch(&self.link, &sender, collected, frame);
         self.next_turn = (self.next_turn + 1) % self.shared.identity.partitions.get();
         self.pace.record_shipped(now);
         Ok(Shipped::Batch)
@@ -566,7 +518,7 @@ impl Shipper {
             };
             self.last_served.insert(kind, last);
             self.pace.record_shipped(now);
-            self.send_batch(&sender, collected, batch.frame);
+            send_batch(&self.link, &sender, collected, batch.frame);
             should_continue = true;
         }
         self.finish_pump();
@@ -586,63 +538,11 @@ impl Shipper {
         }
     }
 
-    /// Queues a batch. The caller must have checked the capacity of `sender`.
-    fn send_batch(&self, sender: &mpsc::Sender<Bytes>, collected: Collected, frame: Frame) {
-        let bytes = frame.bytes.len() as u64;
-        self.link
-            .shipped()
-            .record(collected.changes, frame.plain_bytes, bytes);
-        // Send the traces only if the channel has room for both the traces and the batch.
-        if sender.capacity() > 1 && !collected.traced.is_empty() {
-            let _ = sender.try_send(Message::Traced(collected.traced).encode());
-        }
-        // An error means that the lane has closed, and `Disconnected` will follow.
-        let _ = sender.try_send(frame.bytes);
-    }
-
-    fn record_vectors(&mut self, vectors: &[PartitionVector]) {
-        let count = self.shared.identity.partitions.get();
-        for (partition, vector) in vectors.iter().filter(|(partition, _)| partition.0 < count) {
-            self.outbox.acknowledge(*partition, vector);
-            self.publish_watermark(*partition);
-            if self.outbox.lane(*partition) == LaneKind::Regular {
-                continue;
-            }
-            let pending = self.shared.partitions.read(*partition, |view| {
-                self.outbox
-                    .pending_changes(*partition, &self.origins, &view.vector)
-            });
-            if pending == 0 {
-                self.outbox.on_backlog_sent(*partition);
-            }
-        }
-    }
-
-    /// Publishes the peer's watermark, which is its acknowledged replication progress in a
-    /// partition. The update is skipped if the peer claims more changes than this region has
-    /// written. Only the partition's leader can detect such a claim reliably.
-    fn publish_watermark(&mut self, partition: PartitionId) {
-        // Before the incarnation is confirmed, the peer may be reporting changes lost in a
-        // rollback.
-        let is_confirmed = self.shared.local_replica.is_confirmed();
-        let replica = self.shared.local_replica.replica_for(partition);
-        if is_confirmed
-            && self.shared.groups.leads_by_lease(partition)
-            && let Some(seq) = self.shared.local_replica.origin_seq(&replica, partition)
-            && self.outbox.clamp_watermark(partition, Dot { replica, seq })
-        {
-            // The peer may hold different changes under the same sequence numbers, so its report
-            // must not count toward a quorum.
-            return;
-        }
-        self.link
-            .set_watermark(partition, self.outbox.watermark(partition));
-    }
-
     /// Handles a peer heartbeat, which updates the peer's applied version vectors and reconfirms
     /// its leadership.
     async fn handle_heartbeat(&mut self, vectors: &[PartitionVector]) -> Result<(), BlockingTaskError> {
-        self.record_vectors(vectors);
+        self.receipts
+            .record_vectors(&mut self.outbox, &self.origins, vectors);
         if self.outbox.on_report() {
             self.route().await?;
         }
@@ -650,62 +550,13 @@ impl Shipper {
     }
 
     async fn handle_vectors(&mut self, vectors: &[PartitionVector]) -> Result<(), BlockingTaskError> {
-        self.record_vectors(vectors);
+        self.receipts
+            .record_vectors(&mut self.outbox, &self.origins, vectors);
         // The peer may have caught up from another source, in which case no pump would run to clear
         // the flag.
         self.publish_needs_resync();
         self.shared.peers.acknowledged.notify_waiters();
         self.ship_when_due().await
-    }
-
-    fn handle_rewound(&mut self, rewind: Rewind) {
-        let Rewind {
-            partition,
-            vector,
-            reason,
-            detail,
-        } = rewind;
-        if partition.0 >= self.shared.identity.partitions.get() {
-            return;
-        }
-        let now = self.shared.clock.tick();
-        let peer = self.peer.region();
-        self.record_vectors(&[(partition, vector)]);
-        let hold = match reason {
-            RewindReason::Full => Hold::Until(now.plus(self.shared.replication.batch_delay)),
-            RewindReason::Storage => Hold::Until(now.plus(RETRY_DELAY)),
-            RewindReason::Clock => {
-                if !self.link.is_quarantined(now) {
-                    tracing::warn!(own = %self.shared.identity.region, %peer, %partition, %detail, "link quarantined: the peer rejects this region's timestamps");
-                }
-                self.link.quarantine(
-                    now.plus(QUARANTINE),
-                    format!("{peer} rejects this region's commits: {detail}"),
-                );
-                Hold::Until(now.plus(RETRY_DELAY))
-            }
-            RewindReason::NotLeader => {
-                tracing::debug!(own = %self.shared.identity.region, %peer, node = %self.link.peer().node, %partition, %detail, "the node does not lead the partition");
-                Hold::NotLeader
-            }
-            RewindReason::Poison => {
-                tracing::error!(own = %self.shared.identity.region, %peer, %partition, %detail, "the peer failed to apply a commit: replication of this partition stops; \
-                     other partitions continue");
-                self.link.record_error(
-                    format!("{peer} has stopped partition {partition}: {detail}"),
-                    false,
-                );
-                Hold::Stopped(detail)
-            }
-        };
-        self.outbox.rewind(partition, Some(hold));
-        if mutation::is_on(Mutation::RewindAcknowledges) {
-            let everything = self.shared.partitions.view(partition).vector;
-            self.outbox.acknowledge(partition, &everything);
-            self.link
-                .set_watermark(partition, self.outbox.watermark(partition));
-        }
-        self.schedule_pump(self.shared.replication.batch_delay);
     }
 
     fn heartbeat(&mut self) {

@@ -201,8 +201,8 @@ def proxy_put(deployment):
     yield from transfer.measure(lambda: transfer.streamed)
 
 
-def quorum(deployment, measure=Transfer.measure_objects):
-    transfer, puts, additions = Transfer(deployment), [], []
+def quorum(deployment, measure=Transfer.measure_objects, **topology):
+    transfer, puts, additions = Transfer(deployment, **topology), [], []
     headers = {"Atoll-Consistency": "global_quorum", "Atoll-Timeout-Ms": 30000, "Content-Type": "application/json"}
 
     def write(durations, method, kind):
@@ -276,6 +276,8 @@ SCENARIOS = {
     "quorum": quorum,
     "quorum-records": partial(quorum, measure=partial(Transfer.measure_records, prefix="")),
     "quorum-one-partition": partial(quorum, measure=partial(Transfer.measure_records, prefix=ONE_PARTITION)),
+    "hub-quorum": partial(quorum, has_hub=True),
+    "hub-quorum-records": partial(quorum, measure=partial(Transfer.measure_records, prefix=""), has_hub=True),
     "overtake": overtake,
     "tcp-reno": partial(tcp, congestion_control=b"reno"),
     "tcp-cubic": partial(tcp, congestion_control=b"cubic"),

@@ -2,21 +2,26 @@
 //! partitions. Responds with acknowledgments or retransmission requests.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use crate::model::change::EncodedCommit;
-use crate::model::ids::RegionId;
+use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::replication::vector_stream::VectorStream;
+use crate::model::vector::Dot;
 use crate::partition::apply_window::ApplyWindow;
 use crate::partition::{Origin, PartitionHandle, PartitionMessage, Receipts};
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::unexpected;
 use crate::ports::clock::ClusterClock;
 use crate::ports::link::Stream;
-use crate::replication::lane::LaneReceipts;
+use crate::replication::lane::{BULK_LANE, EXPRESS_LANE, LaneReceipts};
+use crate::replication::shipper::Shippers;
 use crate::telemetry::tracer::Tracer;
 use crate::telemetry::violations::{Violation, Violations};
 use crate::topology::group_table::GroupTable;
@@ -28,6 +33,9 @@ use crate::wire::batch;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Batch, Message, RewindReason};
 
+/// Maximum delay of one bulk batch, which may contain dependencies of the express lane's commits.
+const BULK_DELAY_MAX: Duration = Duration::from_millis(250);
+
 /// Serves the lanes of inbound connections.
 pub(crate) struct CommitReceiver {
     pub(crate) region: RegionId,
@@ -38,11 +46,19 @@ pub(crate) struct CommitReceiver {
     pub(crate) handles: Arc<[PartitionHandle]>,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) violations: Arc<Violations>,
+    pub(crate) shippers: Arc<Shippers>,
+    /// The last change that arrived on an express lane, unless it has stalled.
+    pub(crate) express_offer: Mutex<Option<(PartitionId, Dot)>>,
 }
 
 impl CommitReceiver {
     /// Processes a lane's batches in order until the peer closes it.
-    pub(super) async fn serve_lane(&self, link: Arc<Link>, stream: Stream) -> Result<(), ConnectionError> {
+    pub(super) async fn serve_lane(
+        &self,
+        link: Arc<Link>,
+        lane: u8,
+        stream: Stream,
+    ) -> Result<(), ConnectionError> {
         let peer = link.peer();
         let (clock, tracer) = (Arc::clone(&self.clock), Arc::clone(&self.tracer));
         let receipts = Arc::new(LaneReceipts::new(self.region, clock, tracer, link));
@@ -57,10 +73,18 @@ impl CommitReceiver {
             while let Some(frame) = receiver.receive().await? {
                 match Message::decode(&frame)? {
                     Message::Batch(packed) => {
-                        self.handle_batch(peer, packed, &receipts, &queue, &mut window)
+                        if lane == BULK_LANE {
+                            self.yield_to_express().await;
+                        }
+                        self.handle_batch(peer, lane, packed, &receipts, &queue, &mut window)
                             .await?;
                     }
                     Message::Traced(commits) => receipts.register_traced(commits),
+                    Message::Expedite { partition, origin } => {
+                        if usize::from(partition.0) < self.handles.len() && origin != self.region {
+                            self.shippers.expedite_relayed(partition, origin);
+                        }
+                    }
                     other => return Err(unexpected(&other, "a batch")),
                 }
             }
@@ -73,9 +97,27 @@ impl CommitReceiver {
         }
     }
 
+    /// Waits until the commits from express lanes are applied. Stream priorities have no effect when
+    /// this node is slower than the link, because the bulk data has already arrived.
+    async fn yield_to_express(&self) {
+        let offer = *self.express_offer.lock();
+        let Some((partition, last)) = offer else {
+            return;
+        };
+        let applied = self
+            .partitions
+            .wait_until(partition, |view| view.vector.covers(&last));
+        if timeout(BULK_DELAY_MAX, applied).await.is_err() {
+            self.express_offer
+                .lock()
+                .take_if(|newest| *newest == (partition, last));
+        }
+    }
+
     async fn handle_batch(
         &self,
         peer: PeerNode,
+        lane_number: u8,
         packed: Batch,
         receipts: &Arc<LaneReceipts>,
         queue: &Arc<Semaphore>,
@@ -105,6 +147,15 @@ impl CommitReceiver {
             let failure = self
                 .check_origins(peer, &mut commits)
                 .or(failure.map(|error| error.to_string()));
+            if lane_number == EXPRESS_LANE
+                && let Some(newest) = commits.last()
+            {
+                let last = Dot {
+                    replica: newest.commit.origin,
+                    seq: newest.commit.last_seq(),
+                };
+                *self.express_offer.lock() = Some((partition, last));
+            }
             window.reserve(partition, &commits).await;
             let permits = commits.len().clamp(1, limits::REMOTE_COMMITS_QUEUED_MAX);
             let permits = u32::try_from(permits).expect("clamped to a small limit");

@@ -1,14 +1,14 @@
 //! Tests for inbound replication on a node that leads only some of its region's partitions.
 
 use super::*;
-use crate::model::ids::PartitionId;
 use crate::model::partition_set::PartitionSet;
 use crate::model::replication::leadership::LeadershipClaim;
 use crate::peers::PeerService as _;
 use crate::peers::kit_test::introduction;
 use crate::replication::kit_test::{
-    MemoryConnection, P, Q, TestNode, commit, dot, leads, memory_stream, next_message, vector,
+    MemoryConnection, P, Q, TestNode, commit, dot, drain_messages, leads, memory_stream, next_message, vector,
 };
+use crate::replication::shipper::ShipperMessage;
 use crate::wire::messages::{AppliedReport, Commits, Rewind};
 
 /// Opens a stream to the node and returns the peer's end. The stream is served until the test ends.
@@ -138,4 +138,39 @@ async fn peer_leadership_is_cleared_when_last_connection_closes() {
     );
     assert!(peer.link.remove_inbound(connections[1]));
     assert!(!peer.link.leads().contains(P));
+}
+
+#[tokio::test(start_paused = true)]
+async fn bulk_lane_waits_until_express_commits_are_applied_or_stall() {
+    for is_stalled in [false, true] {
+        let node = TestNode::start(1, &[("eu", 1)]).await;
+        let mut streams = Vec::new();
+        for (lane, partition, offers) in [(EXPRESS_LANE, P, [1, 0]), (BULK_LANE, Q, [0, 0])] {
+            let mut stream = open(&node, Message::OpenLane { lane });
+            let parts = vec![(partition, vec![EncodedCommit::from(commit(dot("eu", 1))).bytes])];
+            let batch = Message::Batch(Batch::Plain(Commits { parts }));
+            stream.sender.send(batch.encode()).await.unwrap();
+            assert_eq!(offer_counts(&node).await, offers);
+            streams.push(stream);
+        }
+        if is_stalled {
+            tokio::time::sleep(BULK_DELAY_MAX).await;
+        } else {
+            node.set_applied(P, &[dot("eu", 1)]);
+        }
+        assert_eq!(offer_counts(&node).await, [0, 1]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn valid_expedite_requests_reach_the_shippers() {
+    let mut node = TestNode::start(1, &[("eu", 1)]).await;
+    let mut lane = open(&node, Message::OpenLane { lane: 0 });
+    for (partition, origin) in [(PartitionId(u16::MAX), "eu"), (Q, "us"), (P, "eu")] {
+        let origin = origin.parse().unwrap();
+        let request = Message::Expedite { partition, origin };
+        lane.sender.send(request.encode()).await.unwrap();
+    }
+    let received = drain_messages(node.shippers.values_mut().next().unwrap()).await;
+    assert!(matches!(received[..], [ShipperMessage::ExpediteRelayed(P, _)]));
 }

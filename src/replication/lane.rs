@@ -21,6 +21,11 @@ use crate::topology::link::{Link, QUARANTINE};
 use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Message, Rewind, RewindReason, TracedCommit};
 
+/// Number of the express lane in `OpenLane`. Regular lanes are numbered from zero.
+pub(super) const EXPRESS_LANE: u8 = 254;
+/// Number of the bulk lane in `OpenLane`.
+pub(super) const BULK_LANE: u8 = 255;
+
 #[derive(Default)]
 struct PendingReceipts {
     applied: BTreeMap<PartitionId, VersionVector>,

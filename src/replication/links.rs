@@ -140,7 +140,7 @@ impl PeerService for Links {
     ) -> Result<(), ConnectionError> {
         let link = self.peer(remote)?.link;
         match first {
-            Message::OpenLane { .. } => self.commits.serve_lane(link, stream).await,
+            Message::OpenLane { lane } => self.commits.serve_lane(link, lane, stream).await,
             query => self.queries.serve(link.peer(), query, stream).await,
         }
     }

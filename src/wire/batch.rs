@@ -9,6 +9,8 @@ use crate::wire::messages::{Batch, Commits};
 
 /// Batches smaller than this are not worth compressing.
 const COMPRESS_BYTES_MIN: usize = 128;
+/// Compression must save this fraction of a batch. Headers shrink even if the values do not.
+const SAVING_DIVISOR: usize = 256;
 
 /// Packs commits into batches. Reuses one zstd context, because creating a context takes longer
 /// than compressing a small batch.
@@ -40,7 +42,7 @@ impl Packer {
         }
         match self.0.compress(&plain) {
             // Send incompressible batches uncompressed, to save the receiver the work.
-            Ok(compressed) if compressed.len() < plain.len() => Batch::Zstd {
+            Ok(compressed) if compressed.len() < plain.len() - plain.len() / SAVING_DIVISOR => Batch::Zstd {
                 plain_bytes: u32::try_from(plain.len()).expect("batches are bounded far below 4 GiB"),
                 bytes: compressed.into(),
             },

@@ -287,7 +287,7 @@ pub enum Message {
     /// Opens a lane, which is a stream that replicates commits to another region. Always the first
     /// message on that stream.
     OpenLane {
-        /// The lane number.
+        /// The lane number. The express lane is 254 and the bulk lane is 255.
         lane: u8,
     },
     /// Commits from the sender's region, sent on a lane.
@@ -401,6 +401,12 @@ pub enum Message {
     /// As the first message of that connection, swaps the roles of the two nodes. Sent only to a peer
     /// that supports feature level 3.
     Callback,
+    /// Requests that a hub relay a partition ahead of other backlogs, because a write in `origin` is
+    /// waiting for a majority. Sent on a lane, from feature level 3.
+    Expedite {
+        partition: PartitionId,
+        origin: RegionId,
+    },
 }
 
 impl Message {

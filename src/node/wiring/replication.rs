@@ -73,9 +73,11 @@ pub(crate) fn links(node: &Handles, handles: &Arc<[PartitionHandle]>, shippers: 
             groups: Arc::clone(&node.groups),
             partitions: Arc::clone(&node.partitions),
             handles: Arc::clone(handles),
-            shippers,
+            shippers: Arc::clone(&shippers),
         },
         commits: CommitReceiver {
+            shippers,
+            express_offer: parking_lot::Mutex::default(),
             peers: Arc::clone(&node.peers),
             region: node.identity.region,
             clock: Arc::clone(&node.clock),

@@ -391,11 +391,17 @@ fn read_replica(
         if entry.header.first_seq != next || last.seq > wanted.last_seq {
             return ControlFlow::Break(());
         }
+        let bytes = entry.commit.len();
         if !remaining.push(entry, commits) {
             is_full = true;
             return ControlFlow::Break(());
         }
         next = last.seq + 1;
+        // Avoid reading a commit that is unlikely to fit.
+        is_full = remaining.bytes < bytes;
+        if is_full {
+            return ControlFlow::Break(());
+        }
         ControlFlow::Continue(())
     })?;
     // There is no gap if the read filled the batch or reached the end of the range.

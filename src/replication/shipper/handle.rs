@@ -64,6 +64,13 @@ impl Shippers {
         }
     }
 
+    /// Gives the backlog of `partition` precedence on the links that relay the commits of `origin`.
+    pub(crate) fn expedite_relayed(&self, partition: PartitionId, origin: RegionId) {
+        for shipper in self.0.read().values() {
+            shipper.send(ShipperMessage::ExpediteRelayed(partition, origin));
+        }
+    }
+
     /// Calls [`ShipperHandle::ship_now`] on every shipper.
     pub(crate) fn ship_now(&self) {
         self.0.read().values().for_each(ShipperHandle::ship_now);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use crate::model::ids::PartitionId;
+use crate::model::ids::{PartitionId, RegionId};
 use crate::ports::blocking::BlockingTaskError;
 use crate::replication::shipper::backlog::PreparedBatch;
 use crate::wire::messages::{PartitionVector, Rewind};
@@ -39,6 +39,8 @@ pub(crate) enum ShipperMessage {
     ShipNow,
     /// Like `ShipNow`, and ships the partition's backlog before other backlogs.
     Expedite(PartitionId),
+    /// Like `Expedite`, if this shipper relays the commits of the given region.
+    ExpediteRelayed(PartitionId, RegionId),
     /// The read of a backlog for the given lane has finished.
     BacklogRead(u16, Result<Vec<PreparedBatch>, BlockingTaskError>),
 }

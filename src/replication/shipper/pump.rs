@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ractor::ActorRef;
 
+use crate::model::feature_level::FeatureLevel;
 use crate::model::hubs::routes::Announcement;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::raft::Term;
@@ -125,8 +126,7 @@ impl Shipper {
                 self.session = None;
                 self.publish_needs_resync();
             }
-            ShipperMessage::LogGrown | ShipperMessage::ShipNow | ShipperMessage::Expedite(_)
-                if self.is_tunneled => {}
+            ShipperMessage::LogGrown | ShipperMessage::ShipNow if self.is_tunneled => {}
             ShipperMessage::RoutesChanged => {
                 self.follow_routes();
                 self.ship_when_due().await?;
@@ -138,9 +138,9 @@ impl Shipper {
             }
             ShipperMessage::ShipNow => self.pump().await?,
             ShipperMessage::Expedite(partition) => {
-                self.outbox.expedite(partition, self.shared.clock.tick());
-                self.pump().await?;
+                self.expedite(partition, self.shared.identity.region).await?;
             }
+            ShipperMessage::ExpediteRelayed(partition, origin) => self.expedite(partition, origin).await?,
             ShipperMessage::SendClosedTimestamp => {
                 self.is_closed_timestamp_scheduled = false;
                 self.heartbeat();
@@ -177,7 +177,7 @@ impl Shipper {
         } = connected;
         let count = self.shared.identity.partitions.get();
         let control = ControlStream::new(control, !self.shared.peers.routing.layout.is_mesh());
-        self.session = Some(Session { control, lanes });
+        self.session = Some(Session::new(control, lanes));
         self.receipts.check_for_lost_changes(&vectors);
         // Record the peer's version vectors before its first heartbeat, so that a node that just
         // started can detect missing changes.
@@ -198,6 +198,26 @@ impl Shipper {
         self.follow_routes();
         self.heartbeat();
         self.route().await?;
+        self.pump().await
+    }
+
+    /// Gives a partition precedence on this link and on later hops, if they carry commits of `origin`.
+    async fn expedite(&mut self, partition: PartitionId, origin: RegionId) -> Result<(), BlockingTaskError> {
+        if !self.origins.contains(&origin) {
+            return Ok(());
+        }
+        let now = self.shared.clock.tick();
+        self.outbox.expedite(partition, now);
+        let peers = &self.shared.peers;
+        let layout = &peers.routing.layout;
+        if !layout.is_mesh()
+            && layout.is_hub(self.peer.region())
+            && peers.levels.active() >= FeatureLevel::V3
+            && self.outbox.is_shipping(partition)
+            && let Some(session) = &mut self.session
+        {
+            session.send_expedite(partition, origin, now);
+        }
         self.pump().await
     }
 
@@ -435,7 +455,7 @@ impl Shipper {
             if !self.reading.contains(&lane) {
                 let parts =
                     batches::unsent_parts(&self.shared, &mut self.outbox, &self.origins, partitions, now);
-                self.read_backlog(lane, parts, sender.capacity().min(backlog::BATCHES_MAX));
+                self.read_backlog(lane, kind, parts, sender.capacity().min(backlog::BATCHES_MAX));
             }
             return Ok(Shipped::NothingDue);
         }
@@ -473,7 +493,7 @@ impl Shipper {
     }
 
     /// Starts to prepare up to `count` batches, which arrive in a `BacklogRead` message.
-    fn read_backlog(&mut self, lane: u16, parts: Vec<PartitionSpans>, count: usize) {
+    fn read_backlog(&mut self, lane: u16, kind: LaneKind, parts: Vec<PartitionSpans>, count: usize) {
         if parts.is_empty() {
             return;
         }
@@ -485,7 +505,11 @@ impl Shipper {
         let blocking = self.shared.database.blocking;
         let myself = self.myself.clone();
         tokio::spawn(async move {
-            let prepared = blocking.run_background(prepare).await;
+            let prepared = if kind == LaneKind::Express {
+                blocking.run(prepare).await
+            } else {
+                blocking.run_background(prepare).await
+            };
             let _ = myself.send_message(ShipperMessage::BacklogRead(lane, prepared));
         });
     }

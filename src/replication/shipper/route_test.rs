@@ -212,6 +212,8 @@ async fn awaited_backlog_bypasses_a_blocked_bulk_lane() {
 
     node.write_large(Q, dot("us", 1));
     node.write(P, local_dots(2..=2));
+    link.send(ShipperMessage::ExpediteRelayed(P, "eu".parse().unwrap()));
+    assert_eq!(link.shipped().await, [], "this link does not relay that region");
     link.send(ShipperMessage::Expedite(P));
     assert_eq!(link.shipped().await, seqs_in_p(1..=2));
 

@@ -1,21 +1,49 @@
 //! The channels through which a shipper sends frames to its peer.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use crate::model::ids::{PartitionId, RegionId};
+use crate::model::limits;
 use crate::model::replication::outbox::LaneKind;
+use crate::model::tick::Tick;
 use crate::replication::shipper::batches::{Collected, Frame};
 use crate::replication::shipper::heartbeat::ControlStream;
 use crate::topology::link::Link;
 use crate::wire::messages::Message;
 
+/// Minimum interval between identical `Expedite` messages, well below the duration of their effect.
+const EXPEDITE_INTERVAL_MIN: Duration = Duration::from_millis(limits::EXPEDITE_MS / 8);
+
 /// The channels of an established connection. Dropping them closes the connection.
 pub(super) struct Session {
     pub(super) control: ControlStream,
     pub(super) lanes: Vec<mpsc::Sender<Bytes>>,
+    /// Earliest time of the next `Expedite` message for each partition and origin.
+    next_expedite: BTreeMap<(PartitionId, RegionId), Tick>,
 }
 
 impl Session {
+    pub(super) fn new(control: ControlStream, lanes: Vec<mpsc::Sender<Bytes>>) -> Self {
+        Self {
+            control,
+            lanes,
+            next_expedite: BTreeMap::new(),
+        }
+    }
+
+    /// Sends `Expedite` to a hub. A full lane drops the message, which the waiting write repeats.
+    pub(super) fn send_expedite(&mut self, partition: PartitionId, origin: RegionId, now: Tick) {
+        let due = self.next_expedite.entry((partition, origin)).or_insert(now);
+        let message = Message::Expedite { partition, origin };
+        if *due <= now && self.lanes[0].try_send(message.encode()).is_ok() {
+            *due = now.plus(EXPEDITE_INTERVAL_MIN);
+        }
+    }
+
     pub(super) fn regular_lanes(&self) -> u16 {
         u16::try_from(self.lanes.len() - 2).expect("the lane count fits in a u8")
     }

@@ -15,6 +15,7 @@ use crate::peers::HANDSHAKE_TIMEOUT;
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::link::{Connection, FrameReceiver, FrameSender, LinkError, Priority, Stream};
+use crate::replication::lane::{BULK_LANE, EXPRESS_LANE};
 use crate::replication::shipper::{Connected, ShipperHandle, ShipperMessage};
 use crate::wire::messages::Message;
 
@@ -52,13 +53,13 @@ pub(in crate::replication) async fn open_lanes(
     for lane in 0..count {
         lanes.push(open(connection, &Message::OpenLane { lane }).await?);
     }
-    let Stream { sender, receiver } = open(connection, &Message::OpenLane { lane: count }).await?;
+    let Stream { sender, receiver } = open(connection, &Message::OpenLane { lane: EXPRESS_LANE }).await?;
     let sender = Box::new(ExpressSender {
         inner: sender,
         opened_at: Instant::now(),
     });
     lanes.push(Stream { sender, receiver });
-    let mut bulk = open(connection, &Message::OpenLane { lane: count + 1 }).await?;
+    let mut bulk = open(connection, &Message::OpenLane { lane: BULK_LANE }).await?;
     bulk.sender.set_priority(Priority::Foreground);
     lanes.push(bulk);
     Ok(lanes)

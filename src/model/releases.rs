@@ -10,7 +10,7 @@ use crate::model::ids::Namespace;
 
 /// Number of incarnations that are retained for each region and partition. An incarnation's changes
 /// imply those of its predecessors, except for changes that it recovers later, after a rollback.
-const INCARNATIONS_MAX: usize = 3;
+pub const INCARNATIONS_MAX: usize = 3;
 
 /// A hash of a bucket's name. Its width bounds the size of [`Releases`]. A collision can only delay
 /// reads during a recovery.

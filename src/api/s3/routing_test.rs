@@ -10,7 +10,10 @@ use crate::api::s3::signatures_test::signed_form;
 use crate::api::s3::sts_test::TestCredentials;
 use crate::api::test_client::{Headers, exchange};
 use crate::catalog::iam_values;
+use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::proxied::PREFIX;
+use crate::coordinator::proxied::cleanup::delete_orphans;
+use crate::coordinator::proxied::record::{Dependencies, record_id};
 use crate::node::test_cluster::{ClusterNode, until};
 
 fn located_in(placement: &str) -> String {
@@ -327,7 +330,69 @@ async fn restored_proxy_blocks_failover_until_the_lost_member_is_removed() {
     let removal = "DELETE /v1/cluster/placements/eu/regions/de?force=true";
     us.write(removal, "").await;
     assert_eq!(us.s3("GET /state/file", &[], "").await.body, "old");
-    until(async || iam_values::count(us.disk.store.as_ref(), PREFIX).unwrap() == 0).await;
+    wait_until_acknowledged(us).await;
+    fixture.finish().await;
+}
+
+/// Waits until the cleanup finds that all members have the dependencies of `us` in bucket `state`.
+async fn wait_until_acknowledged(us: &ClusterNode) {
+    let id = record_id(
+        "eu".parse().unwrap(),
+        &"state".parse().unwrap(),
+        "us".parse().unwrap(),
+    );
+    until(async || {
+        let loaded = Dependencies::load(&us.coordinator().iam, &id).await;
+        loaded.is_ok_and(|dependencies| dependencies.holder.is_none())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn restored_member_serves_an_ordered_bucket_only_after_catching_up() {
+    let mut fixture = Fixture::start(&[], "").await;
+    let [de, fr, us] = ["de-1", "fr-1", "us-1"].map(|name| fixture.cluster.node(name));
+    create_with_file(&fixture, de, "state").await;
+    us.set_partitioned("fr", true).await;
+    us.s3("PUT /state/lock", IF_ABSENT, "us").await.expect(200);
+    wait_for_object(fr, "GET /state/lock", "us").await;
+    let image = fr.disk.snapshot();
+    us.s3("PUT /state/file", &[], "new").await.expect(200);
+    wait_for_object(fr, "GET /state/file", "new").await;
+    wait_until_acknowledged(us).await;
+    us.set_partitioned("fr", false).await;
+
+    fixture.cluster.stop_node("de-1").await;
+    fixture.cluster.stop_node("fr-1").await;
+    fixture.cluster.replace_disk("fr-1", image);
+    fixture.cluster.start_nodes(&["fr-1"]).await;
+    wait_for_object(fixture.us(), "GET /state/file", "old").await;
+    send(fixture.us(), "GET /state/file", &[], "").await.expect(503);
+
+    fixture.cluster.start_nodes(&["de-1"]).await;
+    switch_to_fr(fixture.us()).await;
+    assert_eq!(fixture.us().s3("GET /state/file", &[], "").await.body, "new");
+    fixture.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lagging_catalog_does_not_delete_markers_or_dependencies() {
+    let fixture = Fixture::start(&[], "").await;
+    let [de, us] = ["de-1", "us-1"].map(|name| fixture.cluster.node(name));
+    create_with_file(&fixture, de, "state").await;
+    us.s3("PUT /state/lock", IF_ABSENT, "us").await.expect(200);
+    let engine = de.engine("eu").unwrap();
+    let placed = de.disk.placement("eu").unwrap();
+    let lagging = NamespaceCatalog::default();
+    for (iam, disk) in [
+        (&engine.coordinator.iam, &placed),
+        (&us.coordinator().iam, &us.disk),
+    ] {
+        Box::pin(delete_orphans(iam, &lagging)).await.unwrap();
+        assert_eq!(iam_values::count(disk.store.as_ref(), PREFIX).unwrap(), 1);
+    }
+    drop(engine);
     fixture.finish().await;
 }
 

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use crate::catalog::iam_values;
+use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::POLL_INTERVAL;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::global_quorum::query_region_vectors;
@@ -93,6 +94,8 @@ impl BucketAccess {
         let removed = if has_lost_changes {
             // The capture of all partitions includes the surviving changes.
             received.clone()
+        } else if added.is_ordered {
+            Frontier::default()
         } else {
             let unapplied = executor.forwarder.barriers.partitions.unapplied(received);
             acknowledged_by_all(executor, &received.beyond(&unapplied))
@@ -120,8 +123,14 @@ impl BucketAccess {
             return Ok(Dependencies::default());
         }
         let applied = executor.forwarder.barriers.frontiers.capture_in(scope).await?;
+        // A member that is restored from an old disk loses changes that it has acknowledged.
+        let frontier = if is_ordered {
+            applied
+        } else {
+            applied.beyond(&acknowledged_by_all(executor, &applied))
+        };
         Ok(Dependencies {
-            frontier: applied.beyond(&acknowledged_by_all(executor, &applied)),
+            frontier,
             holder: Some(executor.identity.region),
             is_ordered,
         })
@@ -157,7 +166,7 @@ pub(crate) async fn prepare_conditional_write(
             executor.identity.region
         )));
     }
-    let Some(key) = marker_key(executor, bucket) else {
+    let Some(key) = marker_key(&executor.namespaces, bucket) else {
         return Ok(());
     };
     if has_marker(executor, bucket)? || !executor.forwarder.barriers.is_enabled(STEP_TIMEOUT).await {
@@ -177,15 +186,15 @@ pub(crate) async fn prepare_conditional_write(
 }
 
 /// Returns the key of the record that marks `bucket` as ordered, or `None` if there is no such bucket.
-pub(super) fn marker_key(executor: &Executor, bucket: &Namespace) -> Option<String> {
-    let id = executor.namespaces.read(bucket, |config| {
+pub(super) fn marker_key(catalog: &NamespaceCatalog, bucket: &Namespace) -> Option<String> {
+    let id = catalog.read(bucket, |config| {
         config.bucket.as_ref().map(|settings| settings.id)
     })?;
     Some(format!("{PREFIX}{id}"))
 }
 
 fn has_marker(executor: &Executor, bucket: &Namespace) -> Result<bool, RegionError> {
-    let Some(key) = marker_key(executor, bucket) else {
+    let Some(key) = marker_key(&executor.namespaces, bucket) else {
         return Ok(false);
     };
     let store = executor.forwarder.barriers.frontiers.database.store.as_ref();
@@ -201,6 +210,17 @@ pub(super) fn acknowledged_by_all(executor: &Executor, frontier: &Frontier) -> F
     })
 }
 
+/// Waits for the changes that the engine's other regions have applied. Returns `false` if a region
+/// is unreachable. Also works in the global engine. The caller must apply a timeout.
+pub(super) async fn sync_with_all(executor: &Executor) -> bool {
+    let barriers = &executor.forwarder.barriers;
+    let mut syncs = Vec::new();
+    for peer in barriers.peers.voters() {
+        syncs.push(barriers.sync_with(peer.region()));
+    }
+    !join_all(syncs).await.contains(&false)
+}
+
 async fn wait_for(executor: &Executor, dependencies: &Dependencies) -> Readiness {
     let barriers = &executor.forwarder.barriers;
     let holder = dependencies.holder.unwrap_or(executor.identity.region);
@@ -208,11 +228,17 @@ async fn wait_for(executor: &Executor, dependencies: &Dependencies) -> Readiness
     // rollback.
     let syncing = Box::pin(async {
         sleep(REPLICATION_TIMEOUT).await;
-        let mut syncs = Vec::new();
-        for peer in barriers.peers.voters() {
-            syncs.push(barriers.sync_with(peer.region()));
+        if !sync_with_all(executor).await {
+            return false;
         }
-        !join_all(syncs).await.contains(&false)
+        // A sync omits this region's changes, which a restored disk may still be recovering.
+        let unapplied = barriers.partitions.unapplied(&dependencies.frontier);
+        let recoverable = unapplied.filter(|partition, change| {
+            change.replica.region == executor.identity.region
+                && barriers.peers.reachable_changes(partition).covers(change)
+        });
+        barriers.frontiers.wait(&recoverable, holder).await;
+        true
     });
     tokio::select! {
         biased;

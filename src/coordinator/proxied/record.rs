@@ -18,6 +18,7 @@ use crate::model::ids::{Key, Namespace, RegionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementName;
 use crate::model::record::{RecordId, RecordType};
+use crate::model::releases::INCARNATIONS_MAX;
 use crate::model::rows::RegisterRow;
 use crate::wire::codec;
 
@@ -29,7 +30,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Dependencies {
     pub(crate) frontier: Frontier,
-    /// The member that reported the latest changes.
+    /// The member that reported the latest changes, until all members have applied them.
     pub(crate) holder: Option<RegionId>,
     /// Whether the bucket is ordered. The next member may not have received the marker yet.
     pub(crate) is_ordered: bool,
@@ -63,8 +64,13 @@ impl Dependencies {
         Ok(merged)
     }
 
+    pub(super) fn encode(&self) -> Bytes {
+        Bytes::from(codec::encode_versioned(FORMAT, self))
+    }
+
     fn merge(&mut self, newer: &Self) {
         self.frontier.merge(&newer.frontier);
+        self.frontier.retain_latest_incarnations(INCARNATIONS_MAX);
         self.holder = newer.holder.or(self.holder);
         self.is_ordered |= newer.is_ordered;
     }
@@ -72,7 +78,9 @@ impl Dependencies {
     /// Returns whether every member that satisfies these dependencies also satisfies `other`.
     fn implies(&self, other: &Self) -> bool {
         let is_as_strict = self.is_ordered || !other.is_ordered;
-        other.frontier.is_empty() || (is_as_strict && other.frontier.beyond(&self.frontier).is_empty())
+        let mut merged = self.clone();
+        merged.merge(other);
+        other.frontier.is_empty() || (is_as_strict && merged.frontier == self.frontier)
     }
 }
 
@@ -133,13 +141,15 @@ impl Recorder {
         }
         let row = iam.read(id.clone()).await?;
         let mut value = Dependencies::decode(&row)?;
-        value.frontier = value.frontier.beyond(&update.removed);
+        // The bucket may have become ordered since the member computed the update.
+        if update.has_lost_changes || !value.is_ordered {
+            value.frontier = value.frontier.beyond(&update.removed);
+        }
         // A failed or canceled commit may have taken this update from the pending updates.
         value.merge(&update.added);
         let pending = std::mem::take(&mut *batch.pending.lock());
         value.merge(&pending);
-        let payload = Bytes::from(codec::encode_versioned(FORMAT, &value));
-        iam.replace(id.clone(), Some(payload), &row).await?;
+        iam.replace(id.clone(), Some(value.encode()), &row).await?;
         *committed = value;
         Ok(())
     }

@@ -3,8 +3,8 @@
 
 use futures_util::future::join_all;
 
-use crate::harness::{Cluster, Region};
-use crate::levels::{data_request, start_with_latency};
+use crate::harness::{Cluster, DELAYED_DETOURS, Region};
+use crate::levels::{WAN_LINKS, data_request};
 
 /// Adds and removes members until the region has executed a removal itself. Returns the members
 /// whose removal was acknowledged.
@@ -46,7 +46,7 @@ async fn deletes_take_effect_during_a_resync() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn global_quorum_deletes_remove_writes_of_an_unreachable_region() {
-    let (cluster, _wan) = start_with_latency().await;
+    let (cluster, _wan) = Cluster::start_over_wan(&format!("{DELAYED_DETOURS}{WAN_LINKS}")).await;
     let level = [("atoll-consistency", "global_quorum")];
     let cases = [
         ("PUT", "registers/r", "old", "registers/r"),

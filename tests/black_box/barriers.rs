@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{Cluster, HttpResponse, Region, check, wait_until};
+use crate::harness::{Cluster, DELAYED_DETOURS, HttpResponse, Region, check, wait_until};
 
 const CREATE: &[(&str, &str)] = &[("if-none-match", "*")];
 /// Enough objects to span several partitions.
@@ -62,7 +62,7 @@ async fn hand_over(cluster: &Cluster) -> Duration {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_holder_reads_latest_state_while_third_link_is_paused() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_with(DELAYED_DETOURS).await;
     create_bucket(&cluster).await;
     cluster.ap().pause("eu-west").await;
     hand_over(&cluster).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::harness::{Cluster, HttpResponse, Region, Wan, check, wait_until};
 
-const WAN_LINKS: &str = "
+pub(crate) const WAN_LINKS: &str = "
 [[link]]
 between = [\"us-east\", \"eu-west\"]
 round_trip_ms = 100

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::harness::{Cluster, Region, free_port, wait_until};
+use crate::harness::{Cluster, DELAYED_DETOURS, Region, free_port, wait_until};
 
 /// Configures `from` to dial `peer` on an unused port.
 fn make_unreachable(from: &Region, peer: &Region) {
@@ -59,8 +59,10 @@ async fn regions_without_a_link_converge_through_a_third() {
 async fn writes_of_failed_region_are_relayed() {
     let cluster = Cluster::start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
-    us.pause("ap-south").await;
-    ap.wait_for_link("us-east", "paused").await;
+    ap.pause_all().await;
+    for region in [us, eu] {
+        region.wait_for_link("ap-south", "paused").await;
+    }
     us.put("a", "from us").await;
     us.put("b", "from us").await;
     us.change_set("set", &["x", "y"], &[]).await;
@@ -70,6 +72,8 @@ async fn writes_of_failed_region_are_relayed() {
     // These writes depend on commits from us-east that only eu-west has received.
     eu.put("b", "after us").await;
     eu.change_set("set", &[], &["x"]).await;
+    assert_eq!(ap.get("a").await, None);
+    ap.resume("eu-west").await;
     cluster.converged_among(&[1, 2]).await;
     assert_eq!(ap.get("a").await.unwrap(), b"from us");
     assert_eq!(ap.get("b").await.unwrap(), b"after us");
@@ -79,7 +83,7 @@ async fn writes_of_failed_region_are_relayed() {
         "a causally later write must not conflict"
     );
     us.start().await;
-    us.resume("ap-south").await;
+    ap.resume("us-east").await;
     cluster.linked().await;
     cluster.converged().await;
     cluster.stop_and_verify().await;
@@ -87,7 +91,7 @@ async fn writes_of_failed_region_are_relayed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dependency_on_paused_region_is_fetched_from_sender() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_with(DELAYED_DETOURS).await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     // Until us-east counts as unreachable, its commits are fetched only as dependencies.
     ap.pause("us-east").await;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{Cluster, HttpResponse, Region, atoll};
+use crate::harness::{Cluster, DELAYED_DETOURS, HttpResponse, Region, atoll};
 use crate::wan::all_links;
 
 const STRONG: &[(&str, &str)] = &[("atoll-consistency", "strong")];
@@ -247,7 +247,7 @@ async fn stricter_consistency_is_not_acknowledged_while_a_region_is_isolated() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_bucket_and_object_are_found_through_a_third_region() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_with(DELAYED_DETOURS).await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     us.pause("eu-west").await;
     call(us, "PUT /photos").await.expect(200);

@@ -31,6 +31,8 @@ LINKS = dict(zip(itertools.combinations(REGIONS, 2), (80, 190, 120)))
 LOSS_PERCENT = 5
 COMMITS = 12
 ROUNDS = 10
+# A detour starts after five missed heartbeats, so a paused link withholds changes for 20 seconds.
+DELAYED_DETOURS = "[replication]\nheartbeat_interval_ms = 5000\n"
 
 
 def require(program):
@@ -42,8 +44,8 @@ def wan(cluster, *arguments):
     cluster.run("wan", *arguments, "--control", cluster.control)
 
 
-def start(sandbox, **bucket_options):
-    cluster = sandbox.cluster("applications", regions=REGIONS, partitions=64, over_relay=True)
+def start(sandbox, tables="", **bucket_options):
+    cluster = sandbox.cluster("applications", tables, regions=REGIONS, partitions=64, over_relay=True)
     for link, round_trip in LINKS.items():
         wan(cluster, "set", *link, "--rtt", round_trip, "--loss", LOSS_PERCENT)
     cluster.nodes[0].s3.create_bucket(Bucket=BUCKET, **bucket_options)
@@ -59,6 +61,15 @@ def cut(cluster, links):
     finally:
         for link in links:
             wan(cluster, "heal", *link)
+
+
+@contextlib.contextmanager
+def paused(node, peer):
+    cli(node, "link", "pause", peer.region)
+    yield
+    cli(node, "link", "resume", peer.region)
+    # The digest needs the link, so the next pause starts with a full heartbeat timeout.
+    cli(node, "digest", "--wait", "120")
 
 
 def isolated(cluster, node):
@@ -116,9 +127,9 @@ class Workspace:
         return self.apply(lock_seconds)
 
 
-def start_opentofu(sandbox):
+def start_opentofu(sandbox, tables=""):
     require("tofu")
-    cluster = start(sandbox)
+    cluster = start(sandbox, tables)
     return cluster, [Workspace(sandbox, node) for node in cluster.nodes]
 
 
@@ -173,17 +184,22 @@ def opentofu_loss(sandbox):
 
 @case
 def opentofu_pause(sandbox):
-    cluster, workspaces = start_opentofu(sandbox)
+    """Keeps each pause short, so that barriers have to fetch the state before a detour does."""
+    cluster, workspaces = start_opentofu(sandbox, DELAYED_DETOURS)
     home, second, third = cluster.nodes
-    cli(third, "link", "pause", second.region)
-    check_held_lock(cluster)
-    for workspace in [*workspaces, *reversed(workspaces)]:
-        workspace.apply()
-    apply_concurrently(workspaces, rounds=2)
-    # With versioning, a delete marker releases the lock (rustfs#1610).
-    home.s3.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
-    apply_concurrently(workspaces, rounds=2)
-    cli(third, "link", "resume", second.region)
+    with paused(third, second):
+        check_held_lock(cluster)
+    for is_versioned in False, True:
+        if is_versioned:
+            # With versioning, a delete marker releases the lock (rustfs#1610).
+            home.s3.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
+        workspaces[0].apply()
+        for writer, reader in itertools.permutations(workspaces[1:]):
+            with paused(third, second):
+                writer.apply()
+                reader.apply()
+            with paused(third, second):
+                apply_concurrently(workspaces, rounds=1)
     return check_state(cluster, workspaces)
 
 

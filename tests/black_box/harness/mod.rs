@@ -30,6 +30,10 @@ pub(crate) use poll::{DEADLINE, check, wait_until};
 pub(crate) use ports::free_port;
 pub(crate) use wan::Wan;
 
+/// Configuration for tests that need a stale region which can still reach a third region. A detour
+/// starts after five missed heartbeats, so a paused link withholds changes for at least 8 seconds.
+pub(crate) const DELAYED_DETOURS: &str = "[replication]\nheartbeat_interval_ms = 2000\n";
+
 /// Waits until a monotonic counter reaches `count`. Throughput depends on the machine, so this
 /// panics only if the counter makes no progress for [`DEADLINE`].
 pub(crate) async fn wait_for_count(description: &str, count: u64, mut current: impl AsyncFnMut() -> u64) {

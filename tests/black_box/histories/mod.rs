@@ -288,8 +288,11 @@ async fn history_is_consistent_with_paused_links() {
             .find(|region| region.id == one)
             .unwrap();
         region.pause(other).await;
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        region.resume(other).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        // A detour through the third region would otherwise end the divergence.
+        region.pause_all().await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        region.resume_all().await;
     }
     test.check().await;
 }

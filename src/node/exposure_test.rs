@@ -208,7 +208,7 @@ async fn hub_counts_as_the_second_region_on_every_node_of_a_spoke() {
     let cluster = Box::pin(builder.start_with_bucket()).await;
     let eu = cluster.nodes_of("eu");
     let partition = eu[0].partition_of("photos", "a");
-    until(async || eu.iter().any(|node| !node.holds(partition))).await;
+    until(async || eu.iter().filter(|node| node.holds(partition)).count() == 3).await;
     cluster.disk("ap-1").chunks.set_full(true);
     let follower = eu
         .iter()

@@ -2,6 +2,7 @@
 //! and responses, and rejects new requests during shutdown.
 
 pub mod pools;
+pub mod reservation;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,6 +13,7 @@ use strum::VariantArray as _;
 use tokio::sync::Notify;
 
 use crate::admission::pools::{Budget, Permit, Queue, Share, ShareKind};
+use crate::admission::reservation::Reservation;
 use crate::model::errors::RegionError;
 use crate::model::tick::Tick;
 use crate::telemetry::counts::Counter;
@@ -97,6 +99,7 @@ impl AdmissionState {
             Budget::Requests => (NotAdmitted::Key, "requests in flight"),
             Budget::BodyBytes => (NotAdmitted::Bytes, "buffered bodies of requests"),
             Budget::ResponseBytes => (NotAdmitted::Responses, "unread responses to requests"),
+            Budget::FeedBytes => (NotAdmitted::Responses, "open change feeds for requests"),
         };
         self.rejected[reason as usize].increment();
         let scope = match kind {
@@ -239,34 +242,7 @@ impl Admission {
     /// # Errors
     /// [`RegionError::Overloaded`] if the client's or the node's limit would be exceeded.
     pub fn count_response(&self, bytes: Bytes) -> Result<Bytes, RegionError> {
-        let RequestSlot { state, share, .. } = &*self.slot;
-        state.take(share.as_deref(), Budget::ResponseBytes, bytes.len(), 0)?;
-        Ok(Bytes::from_owner(CountedResponse {
-            bytes,
-            state: Arc::clone(state),
-            share: share.clone(),
-        }))
-    }
-}
-
-/// A buffered response that counts against the memory limit for unread responses. Its request no
-/// longer counts as in flight, so shutdown does not wait for slow readers.
-struct CountedResponse {
-    bytes: Bytes,
-    state: Arc<AdmissionState>,
-    share: Option<Arc<Share>>,
-}
-
-impl AsRef<[u8]> for CountedResponse {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-impl Drop for CountedResponse {
-    fn drop(&mut self) {
-        let (share, bytes) = (self.share.as_deref(), self.bytes.len());
-        self.state.release(share, Budget::ResponseBytes, bytes);
+        Reservation::new(self, Budget::ResponseBytes).count(bytes)
     }
 }
 

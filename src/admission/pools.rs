@@ -19,10 +19,17 @@ pub enum Budget {
     Requests,
     BodyBytes,
     ResponseBytes,
+    /// The state of open change feeds, and their unsent checkpoints.
+    FeedBytes,
 }
 
 impl Budget {
-    pub const ALL: [Self; 3] = [Self::Requests, Self::BodyBytes, Self::ResponseBytes];
+    pub const ALL: [Self; 4] = [
+        Self::Requests,
+        Self::BodyBytes,
+        Self::ResponseBytes,
+        Self::FeedBytes,
+    ];
 
     /// Returns the pool's name, as used in metrics and documentation, and its capacity per node.
     pub const fn definition(self) -> (&'static str, usize) {
@@ -30,6 +37,7 @@ impl Budget {
             Self::Requests => ("requests", limits::ADMITTED_REQUESTS_MAX),
             Self::BodyBytes => ("body_bytes", limits::ADMITTED_BYTES_MAX),
             Self::ResponseBytes => ("response_bytes", limits::RESPONSE_BYTES_MAX),
+            Self::FeedBytes => ("feed_bytes", limits::FEED_BYTES_MAX),
         }
     }
 }
@@ -218,6 +226,8 @@ impl Share {
             Budget::Requests => false,
             Budget::BodyBytes => held + amount > limits::SMALL_BODY_BYTES_MAX,
             Budget::ResponseBytes => amount > limits::VALUE_RESPONSE_BYTES_MAX,
+            // New feeds leave room for the checkpoints and the growth of open feeds.
+            Budget::FeedBytes => amount >= limits::FEED_BASE_BYTES,
         };
         let limit = if is_large { size - size / 4 } else { size };
         let before = self.budgets[budget as usize].fetch_add(amount, Ordering::Relaxed);

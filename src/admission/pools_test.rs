@@ -7,6 +7,7 @@ use futures_util::FutureExt as _;
 
 use super::*;
 use crate::admission::Admissions;
+use crate::admission::reservation::Reservation;
 
 const MIB: usize = 1024 * 1024;
 
@@ -63,6 +64,12 @@ fn every_pool_has_the_documented_shares() {
         let sizes = match budget {
             Budget::Requests => exhaust(1, |node, share| node.admit_to_share(share, 0, None).ok()),
             Budget::BodyBytes => exhaust(unit, |node, share| node.admit_to_share(share, unit, None).ok()),
+            Budget::FeedBytes => exhaust(limits::FEED_BASE_BYTES / 2, |node, share| {
+                let admission = node.admit_to_share(share, 0, None).ok()?;
+                let mut memory = Reservation::new(&admission, budget);
+                memory.grow_to(limits::FEED_BASE_BYTES / 2).ok()?;
+                Some(memory)
+            }),
             Budget::ResponseBytes => exhaust(unit, |node, share| {
                 let admission = node.admit_to_share(share, 0, None).ok()?;
                 admission.count_response(response.clone()).ok()

@@ -4,7 +4,9 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::api::problem::Problem;
 use crate::coordinator::sessions::Sessions;
+use crate::model::footprint;
 use crate::model::session::SessionToken;
+use crate::wire::session::ENTRIES_MAX;
 
 /// The consistency level that was met.
 pub(crate) static ATOLL_CONSISTENCY: HeaderName = HeaderName::from_static("atoll-consistency");
@@ -63,9 +65,29 @@ pub(crate) fn sessions(sessions: &Sessions, headers: &HeaderMap) -> Result<Sessi
     for line in headers.get_all(&ATOLL_SESSION) {
         for token in elements(&ATOLL_SESSION, line)? {
             merged.merge(&session(sessions, token)?);
+            limit_session(&mut merged)?;
         }
     }
     Ok(merged)
+}
+
+/// Bounds the memory of merged tokens, which a request holds while it waits.
+fn limit_session(merged: &mut SessionToken) -> Result<(), Problem> {
+    let partitions = 2 * footprint::PARTITIONS_MAX;
+    let is_too_large = |token: &SessionToken| {
+        token.iter().count() > ENTRIES_MAX || token.footprint.iter().count() > partitions + ENTRIES_MAX
+    };
+    if !is_too_large(merged) {
+        return Ok(());
+    }
+    merged.footprint.truncate(partitions, |_| true);
+    if is_too_large(merged) {
+        return Err(Problem::invalid(
+            "the header Atoll-Session names more regions than a cluster can have: send only tokens \
+             from this cluster's responses",
+        ));
+    }
+    Ok(())
 }
 
 /// Extends a newly issued session token, so that it also covers the request's sessions in other

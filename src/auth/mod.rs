@@ -18,6 +18,7 @@ pub mod relay;
 pub mod session;
 pub(crate) mod sigv4;
 pub mod temporary;
+pub mod token;
 
 use std::fmt::Display;
 use std::path::Path;
@@ -96,6 +97,7 @@ struct Version {
     token_key: hmac::Key,
     temporary_secret_key: hmac::Key,
     ticket_key: hmac::Key,
+    cursor_key: envelope::Secret,
 }
 
 impl Version {
@@ -119,6 +121,7 @@ impl Version {
             token_key: signing("atoll signs tokens of temporary keys"),
             temporary_secret_key: signing("atoll derives secrets of temporary keys"),
             ticket_key: signing("atoll encrypts tickets"),
+            cursor_key: envelope::Secret::new(derive("atoll seals cursors").as_ref().to_vec()),
         }
     }
 }

@@ -129,6 +129,11 @@ impl ConsumerCatalog {
         Ok(iam_values::get(self.store.as_ref(), consumer::FEED_LEASE)?.unwrap_or_default())
     }
 
+    /// Returns the time until which unsealed cursors are accepted, if it has been recorded.
+    pub(crate) fn unsealed_deadline(&self) -> Result<Option<WallTime>, ReadError> {
+        iam_values::get(self.store.as_ref(), consumer::UNSEALED_DEADLINE)
+    }
+
     /// Returns the first entry of a partition's log that a consumer has not read.
     pub(crate) fn next_entry(
         &self,

@@ -38,7 +38,7 @@ use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::{PartitionTable, PartitionView};
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::keys::meta;
-use crate::wire::session::{EngineTokens, TokenCodec, TokenError};
+use crate::wire::session::{ENGINES_MAX, EngineTokens, TokenCodec, TokenError};
 use crate::wire::values;
 
 /// Issues, encodes and waits for session tokens.
@@ -89,7 +89,8 @@ impl Sessions {
         };
         let mut tokens = EngineTokens::new();
         for (engine, token) in received.filter_map(|text| self.decode_all(text).ok()).flatten() {
-            if engine != self.engine() && engine.is_none_or(may_exist) {
+            let has_room = tokens.len() < ENGINES_MAX || tokens.contains_key(&engine);
+            if has_room && engine != self.engine() && engine.is_none_or(may_exist) {
                 tokens.entry(engine).or_default().merge(&token);
             }
         }

@@ -13,14 +13,16 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
+use crate::admission::reservation::Reservation;
 use crate::coordinator::region_log::Frontier;
 use crate::feeds::json::Checkpoint;
 use crate::feeds::service::Feeds;
 use crate::model::errors::RegionError;
-use crate::model::feed::{Cursor, Event, Selector};
+use crate::model::feed::{Cursor, Event, Selector, position_bytes};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{PartitionId, ReplicaId};
-use crate::model::vector::Dot;
+use crate::model::limits;
+use crate::model::vector::{Dot, VersionVector};
 use crate::ports::clock::Clock as _;
 use crate::topology::log_watchers::Watch;
 use crate::wire::log_requests::{LogFilter, LogPage, LogRequest};
@@ -44,6 +46,10 @@ pub(crate) enum Start {
     Cursor(Cursor),
 }
 
+fn cursor_bytes(cursor: &Cursor) -> usize {
+    position_bytes(&cursor.position) + cursor.unconfirmed.capacity() * size_of::<(PartitionId, Dot)>()
+}
+
 /// A reader of the changes to one namespace.
 pub(crate) struct Feed {
     pub(crate) feeds: Arc<Feeds>,
@@ -62,10 +68,15 @@ pub(crate) struct Feed {
     resolved: Hlc,
     /// Time since which no region has had one of the cursor's unconfirmed changes.
     missing_since: Option<Instant>,
+    /// The feed's charge against its client's share.
+    pub(crate) memory: Reservation,
+    /// The part of the charge that does not depend on the feed's position.
+    fixed_bytes: usize,
 }
 
 impl Feed {
-    /// Opens a feed. The namespace in `selector` needs no generation.
+    /// Opens a feed. The namespace in `selector` needs no generation. `memory` is charged for the
+    /// feed and for the `request_bytes` that the caller keeps with it.
     ///
     /// # Errors
     /// Fails with [`RegionError::CursorExpired`] if the log does not reach back to `start`.
@@ -73,8 +84,17 @@ impl Feed {
         feeds: &Arc<Feeds>,
         mut selector: Selector,
         start: Start,
+        mut memory: Reservation,
+        request_bytes: usize,
     ) -> Result<Self, RegionError> {
         let log = &feeds.log;
+        let fixed_bytes = limits::FEED_BASE_BYTES + request_bytes;
+        let end_bytes = usize::from(log.identity.partitions.get()) * position_bytes(&[VersionVector::new()]);
+        let start_bytes = match &start {
+            Start::Cursor(cursor) => cursor_bytes(cursor),
+            _ => end_bytes,
+        };
+        memory.grow_to(fixed_bytes + start_bytes + end_bytes)?;
         log.replicas
             .catch_up_with_configuration(&selector.namespace)
             .await?;
@@ -101,6 +121,8 @@ impl Feed {
             opened_at: frontier,
             resolved: Hlc::ZERO,
             missing_since: None,
+            memory,
+            fixed_bytes,
         };
         match start {
             Start::Now => {}
@@ -131,7 +153,14 @@ impl Feed {
             self.cursor.unconfirmed.extend(absent.map(|dot| (partition, dot)));
             requests.push(LogRequest::Rewind(position));
         }
+        self.charge_memory()?;
         self.reposition(requests).await
+    }
+
+    /// Charges the client for any growth. Later frontiers are shared by all feeds.
+    fn charge_memory(&mut self) -> Result<(), RegionError> {
+        let positions = cursor_bytes(&self.cursor) + position_bytes(&self.opened_at.position);
+        self.memory.grow_to(self.fixed_bytes + positions)
     }
 
     /// Moves the cursor to the results of `requests`, which has one element per partition.
@@ -256,6 +285,7 @@ impl Feed {
         self.check_namespace()?;
         self.skip_unrelated_changes();
         self.check_unconfirmed()?;
+        self.charge_memory()?;
         let is_snapshot = self.cursor.snapshot_from.is_some();
         let latest = self.feeds.frontier.lock().clone();
         // A busy feed may never reach the latest frontier, so the pending frontier is replaced only

@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::auth::AuthKey;
+use crate::auth::token::{self, OpenError};
+use crate::catalog::access::AccessCatalog;
 use crate::catalog::consumers::{ConsumerCatalog, ConsumerStatus};
 use crate::catalog::iam_values;
 use crate::catalog::namespaces::NamespaceCatalog;
@@ -13,10 +16,13 @@ use crate::coordinator::iam::IamRecords;
 use crate::coordinator::region_log::{Frontier, RegionLog};
 use crate::health::monitor::HealthMonitor;
 use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::feed::Cursor;
+use crate::model::hlc::WallTime;
 use crate::model::ids::{ConsumerName, Namespace};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementId;
+use crate::model::vector::VersionVector;
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use crate::wire::consumer::{self, Consumer, ConsumerId};
 
@@ -30,9 +36,15 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 const TENANT_CONSUMERS_MAX: usize = 64;
 /// Maximum length of a stored cursor, which is enough for 1,024 partitions and five regions.
 const STORED_CURSOR_BYTES_MAX: usize = 64 * 1024;
+/// Time for which unsealed cursors stay valid after sealing begins. Far exceeds usual log retention.
+const UNSEALED_GRACE_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Number of entries by which the vectors of an unsealed cursor may exceed this node's, on average.
+/// Allows for retired incarnations, and for incarnations that only another region has observed.
+const UNSEALED_EXTRA_ENTRIES_MAX: usize = 8;
 
 /// Opens change feeds and stores the cursors of named consumers.
 pub(crate) struct Feeds {
+    pub(crate) access: Arc<AccessCatalog>,
     pub(crate) scope: EngineScope,
     pub(crate) placement: Option<PlacementId>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
@@ -85,6 +97,11 @@ impl Feeds {
 
     /// Makes all regions retain their logs for at least the retention period from now on.
     pub(super) async fn renew_lease(&self) -> Result<(), RegionError> {
+        // The deadline depends on whether a lease existed before sealing began.
+        if self.sealing_key().is_some() && self.consumers.unsealed_deadline()?.is_none() {
+            let record = iam_values::put(consumer::UNSEALED_DEADLINE, &self.unsealed_deadline()?);
+            Box::pin(self.iam.write_all(vec![record])).await?;
+        }
         let needed = self.log.clock.latest_time().plus(self.retention);
         if self.retention.is_zero() || self.consumers.feed_lease()? > needed {
             return Ok(());
@@ -107,16 +124,84 @@ impl Feeds {
         )
     }
 
+    /// Returns `auth.key` if the cluster has one and all nodes can open sealed cursors.
+    fn sealing_key(&self) -> Option<&AuthKey> {
+        let levels = &self.scope.global_peers.levels;
+        let is_supported = levels.expects_activation() || levels.active() >= FeatureLevel::V3;
+        self.access.rules.auth_key.as_deref().filter(|_| is_supported)
+    }
+
+    /// Returns the time until which unsealed cursors are valid, or zero if none were ever issued.
+    fn unsealed_deadline(&self) -> Result<WallTime, RegionError> {
+        // The lease is read first, because it is written last. Without retention, feeds take no lease.
+        let had_feeds = self.retention.is_zero() || self.consumers.feed_lease()? > WallTime::default();
+        let proposed = had_feeds.then(|| self.log.clock.latest_time().plus(UNSEALED_GRACE_PERIOD));
+        Ok(self
+            .consumers
+            .unsealed_deadline()?
+            .or(proposed)
+            .unwrap_or_default())
+    }
+
+    /// Returns whether a cursor has only this cluster's regions, and about as many entries as its logs.
+    fn is_plausible(&self, cursor: &Cursor) -> bool {
+        let partitions = &self.log.partitions;
+        let list = self.scope.global_peers.list();
+        let lengths = partitions
+            .ids()
+            .map(|id| partitions.read(id, |view| view.vector.len()));
+        let known = lengths.max().unwrap_or(0).max(list.entries().len());
+        let limit = cursor.position.len() * (known + UNSEALED_EXTRA_ENTRIES_MAX);
+        let delivered = || cursor.position.iter().flat_map(VersionVector::iter);
+        let mut dots = delivered().chain(cursor.unconfirmed.iter().map(|(_, dot)| *dot));
+        delivered().count().max(cursor.unconfirmed.len()) <= limit
+            && dots.all(|dot| list.entry(&dot.replica.region).is_some())
+    }
+
     pub(crate) fn encode_cursor(&self, namespace: &Namespace, cursor: &Cursor) -> String {
-        consumer::encode_cursor(cursor, &self.cursor_scope(namespace))
+        let scope = self.cursor_scope(namespace);
+        match self.sealing_key() {
+            Some(key) => token::seal(key, &format!("feed {scope}"), consumer::encode_content(cursor)),
+            None => consumer::encode_cursor(cursor, &scope),
+        }
+    }
+
+    /// Returns `None` if the cursor was not issued for `scope`.
+    fn open_cursor(&self, scope: &str, text: &str) -> Result<Option<Cursor>, RegionError> {
+        let Some(key) = self.access.rules.auth_key.as_deref() else {
+            return Ok(consumer::decode_cursor(text, scope));
+        };
+        match token::open(key, &format!("feed {scope}"), text) {
+            Ok(content) => Ok(consumer::decode_content(&content)),
+            Err(OpenError::Invalid) => self.open_unsealed_cursor(scope, text),
+            Err(OpenError::UnknownKeyVersion) => Err(RegionError::CursorExpired(
+                "the cursor was sealed with a version of auth.key that this node does not have".to_owned(),
+            )),
+        }
+    }
+
+    fn open_unsealed_cursor(&self, scope: &str, text: &str) -> Result<Option<Cursor>, RegionError> {
+        let deadline = self.sealing_key().map(|_| self.unsealed_deadline()).transpose()?;
+        if deadline == Some(WallTime::default()) {
+            return Ok(None);
+        }
+        let cursor = consumer::decode_cursor(text, scope).filter(|cursor| self.is_plausible(cursor));
+        if cursor.is_some() && deadline.is_some_and(|deadline| deadline < self.log.clock.passed_time()) {
+            return Err(RegionError::CursorExpired(
+                "the cursor was issued before the cluster began to seal cursors".to_owned(),
+            ));
+        }
+        Ok(cursor)
     }
 
     pub(crate) fn decode_cursor(&self, namespace: &Namespace, text: &str) -> Result<Cursor, RegionError> {
         let count = self.log.identity.partitions.get();
-        let cursor = consumer::decode_cursor(text, &self.cursor_scope(namespace)).filter(|cursor| {
-            cursor.position.len() == usize::from(count)
-                && cursor.snapshot_from.is_none_or(|from| from.0 < count)
-        });
+        let cursor = self
+            .open_cursor(&self.cursor_scope(namespace), text)?
+            .filter(|cursor| {
+                cursor.position.len() == usize::from(count)
+                    && cursor.snapshot_from.is_none_or(|from| from.0 < count)
+            });
         cursor.ok_or_else(|| {
             RegionError::Invalid(
                 "the cursor was altered, or belongs to another namespace or cluster: pass the cursor \

@@ -20,6 +20,14 @@ use crate::model::vector::{Dot, VersionVector};
 /// on every node of every region.
 pub type Position = Vec<VersionVector>;
 
+/// Estimates the memory of a position. Vectors are B-trees, whose nodes have room for 11 entries
+/// and are about half full.
+#[must_use]
+pub fn position_bytes(position: &[VersionVector]) -> usize {
+    let nodes: usize = position.iter().map(|vector| 1 + vector.len() / 6).sum();
+    size_of_val(position) + nodes * 11 * size_of::<Dot>()
+}
+
 /// The state from which a consumer resumes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Cursor {

@@ -11,6 +11,7 @@ use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{
     BackupName, ConsumerName, Namespace, PartitionId, RegionId, ReplicaId, Seq, SinkName,
 };
+use crate::model::limits;
 use crate::model::record::RecordId;
 use crate::model::vector::{Dot, VersionVector};
 use crate::wire::codec;
@@ -19,6 +20,12 @@ use crate::wire::codec;
 pub const PREFIX: &str = "consumer:";
 /// Key of the record that exists while change feeds are in use. Its value is its expiration time.
 pub const FEED_LEASE: &str = "feed-lease";
+/// Key of the record that holds the time until which unsealed cursors are accepted.
+pub const UNSEALED_DEADLINE: &str = "unsealed-cursors";
+
+/// Maximum memory that decoding needs per character of a cursor, apart from one B-tree node for each
+/// partition.
+pub const PARSED_BYTES_PER_CHARACTER: usize = 64;
 
 const CURSOR_FORMAT: u8 = 1;
 const CHECKSUM_BYTES: usize = 8;
@@ -106,6 +113,9 @@ impl Serialize for Cursor {
 impl<'de> Deserialize<'de> for Cursor {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let compact = CompactCursor::deserialize(deserializer)?;
+        if compact.position.len() > usize::from(limits::PARTITIONS_MAX) {
+            return Err(serde::de::Error::custom("there are too many partitions"));
+        }
         let dot = |&(index, seq): &(usize, Seq)| {
             Some(Dot {
                 replica: *compact.replicas.get(index)?,
@@ -138,10 +148,22 @@ fn checksum(scope: &str, content: &[u8]) -> [u8; CHECKSUM_BYTES] {
     sum
 }
 
-/// Encodes a cursor as URL-safe text. `scope` identifies the cluster and the namespace.
+/// Encodes the content of a sealed or unsealed cursor.
+#[must_use]
+pub fn encode_content(cursor: &Cursor) -> Vec<u8> {
+    codec::encode_versioned(CURSOR_FORMAT, cursor)
+}
+
+/// Decodes the output of [`encode_content`].
+#[must_use]
+pub fn decode_content(content: &[u8]) -> Option<Cursor> {
+    codec::decode_versioned("a cursor", CURSOR_FORMAT, content).ok()
+}
+
+/// Encodes an unsealed cursor as URL-safe text. `scope` identifies the cluster and the namespace.
 #[must_use]
 pub fn encode_cursor(cursor: &Cursor, scope: &str) -> String {
-    let mut bytes = codec::encode_versioned(CURSOR_FORMAT, cursor);
+    let mut bytes = encode_content(cursor);
     bytes.extend(checksum(scope, &bytes));
     BASE64URL_NOPAD.encode(&bytes)
 }
@@ -154,7 +176,7 @@ pub fn decode_cursor(text: &str, scope: &str) -> Option<Cursor> {
     let (content, _) = bytes
         .split_last_chunk()
         .filter(|(content, sum)| **sum == checksum(scope, content))?;
-    codec::decode_versioned("a cursor", CURSOR_FORMAT, content).ok()
+    decode_content(content)
 }
 
 #[cfg(test)]

@@ -30,10 +30,10 @@ const TAG_BYTES: usize = 4;
 /// Initial buffer size, which fits a token with three or four regions.
 const TYPICAL_BYTES: usize = 96;
 /// Maximum number of regions per engine. A token can also name regions that have been removed.
-const ENTRIES_MAX: usize = 2 * limits::REGIONS_MAX;
+pub const ENTRIES_MAX: usize = 2 * limits::REGIONS_MAX;
 
 /// Maximum number of engines in a token, which can also name placements that have been deleted.
-const ENGINES_MAX: usize = 2 * PLACEMENTS_MAX;
+pub const ENGINES_MAX: usize = 2 * PLACEMENTS_MAX;
 
 /// A client's session in each engine. The key is the epoch in which the placement was created, or
 /// `None` for the global engine.

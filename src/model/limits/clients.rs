@@ -20,6 +20,10 @@ pub const ADMITTED_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// is reserved for small bodies, and [`ADMITTED_REQUESTS_MAX`] bounds their number. Most values fit
 /// in a small body.
 pub const SMALL_BODY_BYTES_MAX: usize = 64 * 1024;
+/// Maximum total memory of open change feeds. Fits about 2,000 feeds of 64 partitions.
+pub const FEED_BYTES_MAX: usize = ADMITTED_BYTES_MAX;
+/// Memory of an open feed apart from its positions: its task, socket buffers and snapshot key.
+pub const FEED_BASE_BYTES: usize = 32 * 1024;
 /// Maximum total size of responses that clients have not read yet. Above it, requests for large
 /// responses are rejected with `Retry-After`. Equals the request body budget, and fits twelve full
 /// pages of map fields plus many single values.

@@ -79,7 +79,7 @@ pub(crate) fn build(
         raft: raft.cloned(),
     };
     Ok(LogConsumers {
-        feeds: component!(Feeds: node.{scope, namespaces, consumers, health}, log, iam, retention, frontier, placement),
+        feeds: component!(Feeds: node.{access, scope, namespaces, consumers, health}, log, iam, retention, frontier, placement),
         sinks: component!(Sinks: node.{consumers, counters}, configs, log, iam, admitter, objects, placement),
         backups: Arc::new(backups),
     })

@@ -14,6 +14,8 @@ use crate::api::problem::{HttpResult, Problem};
 use crate::api::state::ClusterApi;
 use crate::api::{responses, routes};
 use crate::auth::audit::{AuditCursor, Line};
+use crate::auth::token;
+use crate::model::access::Grant;
 use crate::model::errors::RegionError;
 use crate::ports::blocking::BlockingWork;
 
@@ -49,9 +51,17 @@ pub(crate) struct AuditEntries {
 pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let (query, tenant) = (http.query, http.caller.grant.tenant);
     let limit = query.limit(ENTRIES_DEFAULT, ENTRIES_MAX)?;
-    let before = query
-        .key_text("before")?
-        .map_or(Some(AuditCursor::END), AuditCursor::parse);
+    // A position in the shared log would reveal the activity of other tenants.
+    let sealing = tenant
+        .map(|tenant| format!("audit {tenant}"))
+        .zip(api.security.access.rules.auth_key.as_deref());
+    let parse = |text: &str| match &sealing {
+        Some((purpose, key)) => {
+            AuditCursor::parse(str::from_utf8(&token::open(key, purpose, text).ok()?).ok()?)
+        }
+        None => AuditCursor::parse(text),
+    };
+    let before = query.key_text("before")?.map_or(Some(AuditCursor::END), parse);
     let before = before.ok_or_else(|| {
         Problem::invalid("before: invalid cursor; pass the `next` value from the previous page")
     })?;
@@ -80,17 +90,27 @@ pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
         page.map_err(|error| RegionError::Unreadable(format!("cannot read the audit log: {error}")))?;
     let response = responses::json(&AuditEntries {
         enabled: true,
-        entries: lines.iter().map(to_entry).collect(),
-        next: next.map(|cursor| cursor.to_string()),
+        entries: lines
+            .iter()
+            .map(|line| to_entry(line, &http.caller.grant))
+            .collect(),
+        next: next.map(|cursor| match &sealing {
+            Some((purpose, key)) => token::seal(key, purpose, cursor.to_string().into_bytes()),
+            None => cursor.to_string(),
+        }),
     });
     responses::counted(response, &admission).await
 }
 
-/// Omits the hash of the previous line, which may belong to another tenant.
-fn to_entry(line: &Line) -> Value {
+/// Omits the hash of the previous line, which may belong to another tenant. Tenants also receive no
+/// sequence numbers, whose gaps would count the requests of others.
+fn to_entry(line: &Line, reader: &Grant) -> Value {
     let mut entry = json!(line);
     if let Some(fields) = entry.as_object_mut() {
         fields.remove("previous");
+        if reader.tenant.is_some() {
+            fields.remove("sequence");
+        }
     }
     entry
 }

@@ -7,6 +7,9 @@ use axum::http::HeaderName;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::admission::Admission;
+use crate::admission::pools::Budget;
+use crate::admission::reservation::Reservation;
 use crate::api::endpoints::Parameter::{Choice, Number, Text};
 use crate::api::endpoints::Verb::{Delete, Get, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, json};
@@ -23,7 +26,7 @@ use crate::model::ids::{ConsumerName, Namespace};
 use crate::model::policy::Permission;
 use crate::model::record::RecordType;
 use crate::ports::clock::Clock as _;
-use crate::wire::consumer::ConsumerId;
+use crate::wire::consumer::{ConsumerId, PARSED_BYTES_PER_CHARACTER};
 
 const TYPES: &[&str] = &[
     "register",
@@ -134,13 +137,19 @@ pub(crate) fn parse_past_time(text: &str, now: WallTime) -> Result<WallTime, Str
     }
 }
 
-async fn start(api: &DataApi, http: &HttpRequest<'_>, namespace: &Namespace) -> Result<Start, Problem> {
+async fn start(
+    api: &DataApi,
+    http: &HttpRequest<'_>,
+    namespace: &Namespace,
+    admission: &Admission,
+) -> Result<Start, Problem> {
+    let resume = |text: &str| -> Result<Start, Problem> {
+        admission.count_body(text.len() * PARSED_BYTES_PER_CHARACTER)?;
+        Ok(Start::Cursor(api.feeds.decode_cursor(namespace, text)?))
+    };
     // A reconnecting `EventSource` repeats its original query.
     if let Some(id) = headers::single(http.headers, &LAST_EVENT_ID)?.filter(|id| !id.is_empty()) {
-        return Ok(Start::Cursor(
-            api.feeds
-                .decode_cursor(namespace, headers::text(&LAST_EVENT_ID, id)?)?,
-        ));
+        return resume(headers::text(&LAST_EVENT_ID, id)?);
     }
     Ok(
         match ["from", "cursor", "consumer"].map(|name| http.query.text(name)) {
@@ -153,7 +162,7 @@ async fn start(api: &DataApi, http: &HttpRequest<'_>, namespace: &Namespace) -> 
                     ))
                 })?)
             }
-            [None, Some(cursor), None] => Start::Cursor(api.feeds.decode_cursor(namespace, cursor)?),
+            [None, Some(cursor), None] => resume(cursor)?,
             [None, None, Some(name)] => {
                 Start::Cursor(api.feeds.stored_cursor(namespace, path::name(name)?).await?)
             }
@@ -185,6 +194,18 @@ fn selector(http: &HttpRequest<'_>) -> Result<Selector, Problem> {
     })
 }
 
+/// Estimates the memory that the request occupies while its feed is open. The head remains in the
+/// connection's buffer, and the subscriber has copies of its values.
+fn retained_bytes(http: &HttpRequest<'_>) -> usize {
+    let headers = http
+        .headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len());
+    let query = ["from", "cursor", "consumer", "prefix", "heartbeat_ms"]
+        .map(|name| http.query.text(name).map_or(0, str::len));
+    2 * headers.chain(query).sum::<usize>()
+}
+
 async fn stream(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let heartbeat_ms = http.query.number("heartbeat_ms")?.unwrap_or(10_000);
     if !(100..=30_000).contains(&heartbeat_ms) {
@@ -200,8 +221,17 @@ async fn stream(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let selector = selector(http)?;
     let subscriber = Subscriber::new(api, http, selector.clone());
     subscriber.authorize_feed()?;
-    let start = start(api, http, &selector.namespace).await?;
-    let feed = Box::pin(Feed::open(&api.feeds, selector, start)).await?;
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    let start = start(api, http, &selector.namespace, &admission).await?;
+    let memory = Reservation::new(&admission, Budget::FeedBytes);
+    let feed = Box::pin(Feed::open(
+        &api.feeds,
+        selector,
+        start,
+        memory,
+        retained_bytes(http),
+    ))
+    .await?;
     EventStream::respond(feed, subscriber, Arc::clone(&api.admitter), options)
 }
 
@@ -231,6 +261,10 @@ async fn list_consumers(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
 async fn put_consumer(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let namespace = authorize(api, http, Permission::ManageConsumer)?;
     let StoredCursor { cursor } = body::parse_object(http.body)?;
+    let _admission = api.admitter.admit(
+        cursor.len() * PARSED_BYTES_PER_CHARACTER,
+        http.caller.usage.as_ref(),
+    )?;
     api.feeds
         .store_cursor(&namespace, path::name(http.params[1])?, &cursor)
         .await?;

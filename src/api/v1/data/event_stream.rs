@@ -280,7 +280,8 @@ impl EventStream {
                 CHECKPOINT_DELAY
             };
         self.is_finished = has_caught_up && !self.options.follows;
-        Ok(output.into())
+        output.shrink_to_fit();
+        Ok(self.feed.memory.count(output.into())?)
     }
 
     /// Returns the event that ends a failed stream, whose status code has already been sent.

@@ -20,7 +20,7 @@
 //! admission topology auth merge
 //! storage transport
 //! supervision
-//! telemetry
+//! telemetry crypto
 //! ports
 //! wire config
 //! model
@@ -55,6 +55,8 @@ pub mod catalog;
 pub mod cli;
 #[cfg(feature = "node")]
 pub mod coordinator;
+#[cfg(feature = "node")]
+pub mod crypto;
 #[cfg(feature = "node")]
 mod dns;
 #[cfg(feature = "node")]

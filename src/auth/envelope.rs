@@ -3,10 +3,9 @@
 //! A [`Secret`] never encrypts anything directly. Every message and every segment has its own
 //! AES-256-GCM key, derived with HMAC-SHA256 from a purpose and a random salt.
 
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 
-use crate::auth::random;
+use crate::crypto::{self, KeyBytes, SingleUseKey, random};
 
 /// Length of the salt of a message. Collisions are negligible for any number of objects per key.
 const SALT_BYTES: usize = 24;
@@ -25,20 +24,16 @@ impl Secret {
         Self(random::<32>().to_vec())
     }
 
-    /// Derives a cipher. `purpose` must not contain a NUL byte.
-    pub fn cipher(&self, purpose: &str, salt: &[u8]) -> LessSafeKey {
+    /// Derives a key. `purpose` must not contain a NUL byte.
+    pub fn derive(&self, purpose: &str, salt: &[u8]) -> KeyBytes {
         let input = [purpose.as_bytes(), &[0], salt].concat();
-        let key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), &input);
-        let key = UnboundKey::new(&AES_256_GCM, key.as_ref());
-        LessSafeKey::new(key.expect("an HMAC-SHA256 tag has the length of an AES-256 key"))
+        crypto::derive(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), &input)
     }
 
     /// Encrypts a short message.
     pub fn seal(&self, purpose: &str, mut message: Vec<u8>) -> Vec<u8> {
-        let salt = random::<SALT_BYTES>();
-        self.cipher(purpose, &salt)
-            .seal_in_place_append_tag(only_nonce(), Aad::empty(), &mut message)
-            .expect("the message is far below the AES-GCM size limit");
+        let (key, salt) = SingleUseKey::generate(|salt: &[u8; SALT_BYTES]| self.derive(purpose, salt));
+        key.seal(&[], &mut message);
         message.extend(salt);
         message
     }
@@ -47,13 +42,7 @@ impl Secret {
     /// or if the ciphertext was modified.
     pub fn open(&self, purpose: &str, sealed: &[u8]) -> Option<Vec<u8>> {
         let (ciphertext, salt) = sealed.split_last_chunk::<SALT_BYTES>()?;
-        let (mut message, cipher) = (ciphertext.to_vec(), self.cipher(purpose, salt));
-        let len = cipher
-            .open_in_place(only_nonce(), Aad::empty(), &mut message)
-            .ok()?
-            .len();
-        message.truncate(len);
-        Some(message)
+        crypto::open_single_use(&self.derive(purpose, salt), &[], ciphertext)
     }
 
     /// Encrypts a data key.
@@ -73,9 +62,4 @@ impl Drop for Secret {
         // Prevent the compiler from eliminating the zeroing as a dead store.
         std::hint::black_box(&self.0);
     }
-}
-
-/// Returns the nonce for a key that encrypts a single message.
-fn only_nonce() -> Nonce {
-    Nonce::assume_unique_for_key([0; NONCE_LEN])
 }

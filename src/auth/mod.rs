@@ -26,11 +26,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hmac;
-use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::auth::key_file::{FILE_HEADER, generate_line, parse_line, read, write};
+use crate::crypto::{self, SharedKey};
 use crate::model::access::{AccessKey, AccessKeyId, SealedSecret};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
@@ -38,6 +37,7 @@ use crate::transport::certificates::Overwrite;
 use crate::wire::access_key::{self, SignedKey};
 use crate::wire::codec::DecodeError;
 
+pub(crate) use crate::crypto::random;
 pub use key_file::{AuthKeyError, FILE_NAME};
 
 const SECRET_BYTES: usize = 32;
@@ -88,8 +88,8 @@ pub enum RecordError {
 /// One version of the cluster secret, with a separate derived key for each purpose.
 struct Version {
     number: u32,
-    encryption_key: LessSafeKey,
-    relay_key: LessSafeKey,
+    encryption_key: SharedKey,
+    relay_key: SharedKey,
     record_key: hmac::Key,
     login_key: hmac::Key,
     fingerprint_key: hmac::Key,
@@ -103,17 +103,12 @@ struct Version {
 impl Version {
     fn new(number: u32, secret: &[u8]) -> Self {
         let secret = hmac::Key::new(hmac::HMAC_SHA256, secret);
-        let derive = |purpose: &str| hmac::sign(&secret, purpose.as_bytes());
-        let signing = |purpose| hmac::Key::new(hmac::HMAC_SHA256, derive(purpose).as_ref());
-        let sealing = UnboundKey::new(&AES_256_GCM, derive("atoll seals secrets of keys").as_ref());
+        let derive = |purpose: &str| crypto::derive(&secret, purpose.as_bytes());
+        let signing = |purpose| hmac::Key::new(hmac::HMAC_SHA256, &derive(purpose));
         Self {
             number,
-            encryption_key: LessSafeKey::new(
-                sealing.expect("an HMAC-SHA256 tag has the length of an AES-256 key"),
-            ),
-            relay_key: UnboundKey::new(&AES_256_GCM, derive("atoll encrypts relayed requests").as_ref())
-                .map(LessSafeKey::new)
-                .expect("an HMAC-SHA256 tag has the length of an AES-256 key"),
+            encryption_key: SharedKey::new(&derive("atoll seals secrets of keys")),
+            relay_key: SharedKey::new(&derive("atoll encrypts relayed requests")),
             record_key: signing("atoll signs records of keys"),
             login_key: signing("atoll signs logins"),
             fingerprint_key: signing("atoll compares secrets of keys"),
@@ -225,11 +220,11 @@ impl AuthKey {
 
     /// Encrypts the secret of an access key or KMS key, binding the ciphertext to `id`.
     pub fn seal(&self, id: impl Display, secret: &str) -> SealedSecret {
-        let nonce = random();
         let mut bytes = secret.as_bytes().to_vec();
-        let (key, aad) = (&self.newest.encryption_key, Aad::from(id.to_string()));
-        key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), aad, &mut bytes)
-            .expect("a secret is far below the AES-GCM size limit");
+        let nonce = self
+            .newest
+            .encryption_key
+            .seal(id.to_string().as_bytes(), &mut bytes);
         SealedSecret {
             version: self.newest.number,
             nonce,
@@ -252,14 +247,9 @@ impl AuthKey {
         sealed: &SealedSecret,
         read: impl FnOnce(&str) -> T,
     ) -> Option<T> {
-        let mut bytes = sealed.bytes.clone();
-        let (key, aad) = (
-            &self.version(sealed.version)?.encryption_key,
-            Aad::from(id.to_string()),
-        );
-        let nonce = Nonce::assume_unique_for_key(sealed.nonce);
-        let opened = key.open_in_place(nonce, aad, &mut bytes).ok();
-        let result = opened.and_then(|secret| Some(read(std::str::from_utf8(secret).ok()?)));
+        let key = &self.version(sealed.version)?.encryption_key;
+        let mut bytes = key.open(sealed.nonce, id.to_string().as_bytes(), &sealed.bytes)?;
+        let result = std::str::from_utf8(&bytes).ok().map(read);
         bytes.fill(0);
         // Prevent the compiler from eliminating the zeroing as a dead store.
         std::hint::black_box(&bytes);
@@ -365,14 +355,6 @@ pub fn new_key_id() -> AccessKeyId {
 /// Generates a random base64url-encoded secret.
 pub fn new_secret() -> String {
     URL_SAFE_NO_PAD.encode(random::<SECRET_BYTES>())
-}
-
-/// Returns bytes from the cryptographically secure generator of the operating system.
-pub(crate) fn random<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    let result = SystemRandom::new().fill(&mut bytes);
-    result.expect("the system random number generator is always available after boot");
-    bytes
 }
 
 #[cfg(test)]

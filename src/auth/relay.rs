@@ -3,14 +3,13 @@
 //! TLS alone would let the holder of a stolen node certificate collect clients' credentials and
 //! forge their source addresses.
 
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-
 use crate::auth::{AuthKey, random};
+use crate::crypto::{NONCE_BYTES, SharedKey};
 
 /// The cipher for one version of `auth.key`. On a node without that file, the cipher leaves
 /// messages unchanged.
 #[derive(Clone, Copy)]
-pub struct RelayCipher<'a>(Option<&'a LessSafeKey>);
+pub struct RelayCipher<'a>(Option<&'a SharedKey>);
 
 impl<'a> RelayCipher<'a> {
     /// Returns a node's ciphers, newest first.
@@ -32,13 +31,7 @@ impl<'a> RelayCipher<'a> {
     /// Encrypts `message` and binds it to `context`.
     pub fn seal(self, context: &[u8], mut message: Vec<u8>) -> Vec<u8> {
         if let Some(key) = self.0 {
-            let nonce = random::<NONCE_LEN>();
-            key.seal_in_place_append_tag(
-                Nonce::assume_unique_for_key(nonce),
-                Aad::from(context),
-                &mut message,
-            )
-            .expect("a relayed message is far below the AES-GCM size limit");
+            let nonce = key.seal(context, &mut message);
             message.extend(nonce);
         }
         message
@@ -49,25 +42,18 @@ impl<'a> RelayCipher<'a> {
         let Some(key) = self.0 else {
             return Some(sealed.to_vec());
         };
-        let (ciphertext, nonce) = sealed.split_last_chunk::<NONCE_LEN>()?;
-        let (mut message, nonce) = (ciphertext.to_vec(), Nonce::assume_unique_for_key(*nonce));
-        let len = key
-            .open_in_place(nonce, Aad::from(context), &mut message)
-            .ok()?
-            .len();
-        message.truncate(len);
-        Some(message)
+        let (ciphertext, nonce) = sealed.split_last_chunk::<NONCE_BYTES>()?;
+        key.open(*nonce, context, ciphertext)
     }
 }
 
 /// The cipher for the frames of one proxied request. A key per request keeps bulk transfers from
-/// exhausting the number of random nonces that are safe under `auth.key`.
-pub struct StreamCipher(Option<LessSafeKey>);
+/// exhausting the amount of data that is safe to encrypt under `auth.key`.
+pub struct StreamCipher(Option<SharedKey>);
 
 impl StreamCipher {
     pub fn new(key: Option<[u8; 32]>) -> Self {
-        let key = key.map(|key| UnboundKey::new(&AES_256_GCM, &key).expect("the key has 256 bits"));
-        Self(key.map(LessSafeKey::new))
+        Self(key.as_ref().map(SharedKey::new))
     }
 
     pub fn get(&self) -> RelayCipher<'_> {

@@ -2,12 +2,11 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::hmac;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::{AuthKey, Version, random};
+use crate::auth::AuthKey;
+use crate::crypto::{self, SingleUseKey};
 use crate::model::access::{AccessKeyId, Principal, UserPrincipal};
 use crate::model::hlc::WallTime;
 use crate::model::ids::ProviderName;
@@ -84,10 +83,10 @@ pub trait Ticket: Serialize + DeserializeOwned {
     /// Returns the ticket as URL-safe text. Uses the oldest version of `auth.key`, because some
     /// nodes may not have loaded the newer versions yet.
     fn seal(&self, auth_key: &AuthKey) -> String {
-        let (salt, mut bytes) = (random::<SALT_BYTES>(), codec::encode(self));
-        let (key, nonce) = cipher(auth_key.oldest(), &salt);
-        key.seal_in_place_append_tag(nonce, Aad::from(Self::PURPOSE), &mut bytes)
-            .expect("a ticket is far below the AES-GCM size limit");
+        let secret = &auth_key.oldest().ticket_key;
+        let (key, salt) = SingleUseKey::generate(|salt: &[u8; SALT_BYTES]| crypto::derive(secret, salt));
+        let mut bytes = codec::encode(self);
+        key.seal(Self::PURPOSE.as_bytes(), &mut bytes);
         URL_SAFE_NO_PAD.encode([salt.as_slice(), bytes.as_slice()].concat())
     }
 
@@ -96,22 +95,9 @@ pub trait Ticket: Serialize + DeserializeOwned {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (salt, ciphertext) = bytes.split_at_checked(SALT_BYTES)?;
         auth_key.versions().find_map(|version| {
-            let ((key, nonce), mut bytes) = (cipher(version, salt), ciphertext.to_vec());
-            let plaintext = key
-                .open_in_place(nonce, Aad::from(Self::PURPOSE), &mut bytes)
-                .ok()?;
-            codec::decode("a ticket", plaintext).ok()
+            let key = crypto::derive(&version.ticket_key, salt);
+            let plaintext = crypto::open_single_use(&key, Self::PURPOSE.as_bytes(), ciphertext)?;
+            codec::decode("a ticket", &plaintext).ok()
         })
     }
-}
-
-/// Derives a single-use key. Anonymous clients can request any number of tickets, so random 96-bit
-/// nonces under one key could eventually collide.
-fn cipher(version: &Version, salt: &[u8]) -> (LessSafeKey, Nonce) {
-    let key = UnboundKey::new(&AES_256_GCM, hmac::sign(&version.ticket_key, salt).as_ref());
-    let key = key.expect("an HMAC-SHA256 tag has the length of an AES-256 key");
-    (
-        LessSafeKey::new(key),
-        Nonce::assume_unique_for_key([0; NONCE_LEN]),
-    )
 }

@@ -13,8 +13,8 @@
 
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use ring::rand::{SecureRandom as _, SystemRandom};
+
+use crate::crypto::{self, KeyBytes, SingleUseKey};
 
 const FORMAT: u8 = 2;
 /// Marks the manifest of a backup that may contain data of feature level 3, so that Atoll 1.0 rejects
@@ -66,30 +66,22 @@ impl Envelope {
         }
     }
 
-    /// Returns the cipher for the blob with this header. It encrypts only one message, so the nonce
-    /// is constant.
-    fn cipher(&self, header: &[u8]) -> Option<(LessSafeKey, Nonce)> {
-        let key = UnboundKey::new(&AES_256_GCM, blake3::keyed_hash(&self.key?, header).as_bytes());
-        Some((
-            LessSafeKey::new(key.expect("a hash has the length of a key")),
-            Nonce::assume_unique_for_key([0; 12]),
-        ))
-    }
-
     /// Appends the stored form of `plain` to `output`.
     pub(super) fn seal(&self, address: &str, plain: &[u8], output: &mut Vec<u8>) {
-        let (start, mut salt) = (output.len(), [0; 16]);
-        SystemRandom::new()
-            .fill(&mut salt)
-            .expect("the operating system provides randomness");
-        output.extend([&[self.format][..], &self.key_id, &salt].concat());
-        output
-            .extend(zstd::bulk::compress(plain, COMPRESSION_LEVEL).expect("the compression level is valid"));
-        let (header, payload) = output[start..].split_at_mut(HEADER_BYTES);
-        if let Some((cipher, nonce)) = self.cipher(header) {
-            let tag = cipher.seal_in_place_separate_tag(nonce, Aad::from(address), payload);
-            output.extend(tag.expect("a blob is far below the cipher's size limit").as_ref());
-        }
+        let start = output.len();
+        let header = |salt: &[u8; 16]| [&[self.format][..], &self.key_id, salt].concat();
+        let mut payload =
+            zstd::bulk::compress(plain, COMPRESSION_LEVEL).expect("the compression level is valid");
+        let salt = match &self.key {
+            Some(secret) => {
+                let (key, salt) = SingleUseKey::generate(|salt: &[u8; 16]| blob_key(secret, &header(salt)));
+                key.seal(address.as_bytes(), &mut payload);
+                salt
+            }
+            None => crypto::random(),
+        };
+        output.extend(header(&salt));
+        output.extend(payload);
         output.extend(checksum(address, &output[start..]));
     }
 
@@ -109,12 +101,11 @@ impl Envelope {
             [0, 0, 0, 0, 0, 0, 0, 0] => return Err(OpenError::WrongKey("not encrypted")),
             _ => return Err(OpenError::WrongKey("encrypted with a different key")),
         }
-        let mut buffer;
-        if let Some((cipher, nonce)) = self.cipher(header) {
-            buffer = payload.to_vec();
-            payload = cipher
-                .open_in_place(nonce, Aad::from(address), &mut buffer)
-                .map_err(|_| OpenError::Corrupt("authentication failed"))?;
+        let buffer;
+        if let Some(secret) = &self.key {
+            let opened = crypto::open_single_use(&blob_key(secret, header), address.as_bytes(), payload);
+            buffer = opened.ok_or(OpenError::Corrupt("authentication failed"))?;
+            payload = buffer.as_slice();
         }
         let size = zstd::zstd_safe::get_frame_content_size(payload)
             .ok()
@@ -125,6 +116,10 @@ impl Envelope {
             .map(Bytes::from)
             .ok_or(OpenError::Corrupt("decompression failed"))
     }
+}
+
+fn blob_key(secret: &KeyBytes, header: &[u8]) -> KeyBytes {
+    *blake3::keyed_hash(secret, header).as_bytes()
 }
 
 fn checksum(address: &str, content: &[u8]) -> [u8; 8] {

@@ -20,6 +20,7 @@ use crate::backup::manifest::Manifest;
 use crate::backup::repair::intact;
 use crate::backup::target::{Target, temporary_directory};
 use crate::catalog::namespaces::NamespaceCatalog;
+use crate::crypto::{Cipher, random};
 use crate::model::backup::{Batch, BatchKind, bases_at};
 use crate::model::change::{ChangeMeta, Commit};
 use crate::model::hlc::Hlc;
@@ -33,7 +34,7 @@ use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::format_wall_time;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::StoredRows;
-use crate::storage::{Cipher, RocksConfig, RocksStore, random_bytes};
+use crate::storage::{RocksConfig, RocksStore};
 use crate::wire::codec::{self, DecodeError};
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::RowKey;
@@ -275,7 +276,7 @@ impl Image {
                 disk_reserve_bytes: reserve_bytes,
             };
             // The key is never stored, so files that a crash leaves behind are unreadable.
-            let cipher = Arc::new(Cipher::new(&random_bytes()));
+            let cipher = Arc::new(Cipher::new(&random()));
             let (store, _) = RocksStore::open_with(directory.path(), config, Some(cipher))?;
             Ok::<_, BackupError>(Self {
                 store,

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::crypto::Cipher;
 use crate::model::digest::{Digest, RowHasher};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{LogIndex, PartitionCount, PartitionId};
@@ -33,8 +34,8 @@ use crate::storage::partition::{
     LoadError, PurgeEntries, ReadError, SearchIndex, SnapshotError, StoredRows, finish_drops, load,
 };
 use crate::storage::{
-    Cipher, DiskError, Disks, FileShards, Identity, IdentityError, PLACEMENTS_DIRECTORY, RocksConfig,
-    RocksStore, VerifiedChunks, check_format, read, verify_chunks,
+    DiskError, Disks, FileShards, Identity, IdentityError, PLACEMENTS_DIRECTORY, RocksConfig, RocksStore,
+    VerifiedChunks, check_format, read, verify_chunks,
 };
 use crate::wire::codec::DecodeError;
 use crate::wire::idempotency::{decode_record, decode_tally};

@@ -1,32 +1,23 @@
 //! Encrypts and decrypts the data of SSE-C and SSE-KMS objects (decision 0088).
 //!
-//! This is the STREAM construction (Hoang, Reyhanitabar, Rogaway and Vizár, 2015) with one key per
-//! segment. A frame's nonce consists of its index and a flag that marks the last frame, so frames
-//! cannot be reordered, moved to another segment or removed from the end.
+//! Each segment has its own key and [`FrameSealer`], so frames cannot be reordered, moved to another
+//! segment or removed from the end.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
-use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 
 use crate::auth::envelope::Secret;
-use crate::auth::random;
+use crate::crypto::{FrameOpener, FrameSealer, KeyBytes, SingleUseKey};
 use crate::model::errors::RegionError;
 use crate::model::object::ObjectVersion;
 use crate::model::sse::{FRAME_BYTES, Segment, TAG_BYTES, frame_count, sealed_size};
 
-fn cipher(key: &Secret, segment: Segment) -> Arc<LessSafeKey> {
+fn segment_key(key: &Secret, segment: Segment) -> KeyBytes {
     let salt = [&segment.number.to_be_bytes()[..], &segment.salt].concat();
-    Arc::new(key.cipher("segment", &salt))
-}
-
-fn nonce(index: u64, is_last: bool) -> Nonce {
-    let mut nonce = [0; NONCE_LEN];
-    nonce[..8].copy_from_slice(&index.to_be_bytes());
-    nonce[8] = is_last.into();
-    Nonce::assume_unique_for_key(nonce)
+    key.derive("segment", &salt)
 }
 
 /// Regroups a stream of bytes into buffers of the requested lengths.
@@ -69,18 +60,18 @@ impl<S: Stream<Item = Result<Bytes, E>> + Unpin, E> Input<S> {
 /// Encrypts one segment. Sealing consumes the value, so a key and nonce cannot be used twice.
 pub(crate) struct Sealer {
     pub(super) segment: Segment,
-    cipher: Arc<LessSafeKey>,
+    cipher: FrameSealer,
 }
 
 impl Sealer {
     /// Creates a sealer for part `number`, or for an object without parts if `number` is 0.
     pub(crate) fn new(data_key: &Secret, number: u16) -> Self {
-        let segment = Segment {
-            number,
-            salt: random(),
-        };
-        let cipher = cipher(data_key, segment);
-        Self { segment, cipher }
+        let (key, salt) =
+            SingleUseKey::generate(|salt: &[u8; 12]| segment_key(data_key, Segment { number, salt: *salt }));
+        Self {
+            segment: Segment { number, salt },
+            cipher: key.into_frames(),
+        }
     }
 
     /// Returns the frames for `body`, and passes the plaintext to `on_data` in order.
@@ -89,17 +80,20 @@ impl Sealer {
         body: impl Stream<Item = Result<Bytes, E>> + Unpin,
         on_data: impl FnMut(&[u8]),
     ) -> impl Stream<Item = Result<Bytes, E>> {
-        let state = (Input::new(body), on_data, self.cipher, Some(0));
-        stream::try_unfold(state, |(mut input, mut on_data, cipher, index)| async move {
-            let Some(index) = index else { return Ok(None) };
+        let state = (Input::new(body), on_data, Some(self.cipher));
+        stream::try_unfold(state, |(mut input, mut on_data, cipher)| async move {
+            let Some(mut cipher) = cipher else { return Ok(None) };
             let mut frame = input.read(FRAME_BYTES).await?;
             let has_more = input.fill().await?;
             on_data(&frame);
-            cipher
-                .seal_in_place_append_tag(nonce(index, !has_more), Aad::empty(), &mut frame)
-                .expect("a frame is far below the AES-GCM size limit");
-            let next = has_more.then_some(index + 1);
-            Ok(Some((Bytes::from(frame), (input, on_data, cipher, next))))
+            let next = if has_more {
+                cipher.seal(&mut frame);
+                Some(cipher)
+            } else {
+                cipher.seal_last(&mut frame);
+                None
+            };
+            Ok(Some((Bytes::from(frame), (input, on_data, next))))
         })
     }
 }
@@ -122,7 +116,7 @@ impl Span {
     /// Reads and decrypts frame `index`, and returns the requested part of it.
     async fn open<S>(
         &self,
-        cipher: &LessSafeKey,
+        cipher: &FrameOpener,
         index: u64,
         input: &mut Input<S>,
     ) -> Result<Bytes, RegionError>
@@ -131,12 +125,11 @@ impl Span {
     {
         let start = index * FRAME_BYTES;
         let len = FRAME_BYTES.min(self.size - start);
-        let mut frame = input.read(len + TAG_BYTES).await?;
-        let nonce = nonce(index, index + 1 == frame_count(self.size));
-        let opened = cipher.open_in_place(nonce, Aad::empty(), &mut frame);
-        if !opened.is_ok_and(|plaintext| plaintext.len() as u64 == len) {
-            return Err(corrupt());
-        }
+        let sealed = input.read(len + TAG_BYTES).await?;
+        let opened = cipher.open(index, frame_count(self.size), sealed);
+        let frame = opened
+            .filter(|frame| frame.len() as u64 == len)
+            .ok_or_else(corrupt)?;
         let (from, to) = (
             self.range.start.saturating_sub(start),
             len.min(self.range.end - start),
@@ -208,7 +201,7 @@ impl Opener {
     ) -> impl Stream<Item = Result<Bytes, RegionError>> {
         let Self { data_key, spans, .. } = self;
         let frames = spans.into_iter().flat_map(move |span| {
-            let cipher = cipher(&data_key, span.segment);
+            let cipher = Arc::new(FrameOpener::new(&segment_key(&data_key, span.segment)));
             span.frames()
                 .map(move |index| (span.clone(), Arc::clone(&cipher), index))
         });

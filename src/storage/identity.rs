@@ -11,13 +11,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::crypto::Cipher;
 use crate::model::feature_level::{FeatureLevel, LevelState};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{ClusterName, Incarnation, NodeId, PartitionCount, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::steady_time::is_far_future;
 use crate::ports::store::{CORRUPTION_ADVICE, Durability, Family, Store, StoreError, WriteSet};
-use crate::storage::cipher::Cipher;
 use crate::storage::rocks_open;
 use crate::wire::keys::meta;
 

@@ -11,7 +11,6 @@ mod chunk_markers;
 mod chunk_references;
 pub mod chunk_sweeps;
 mod chunks;
-mod cipher;
 mod commit_queue;
 mod committer;
 pub mod compression;
@@ -57,7 +56,6 @@ pub(crate) use chunk_references::{needed_after, rows_needing};
 pub use chunks::FileChunks;
 #[cfg(any(test, feature = "testing"))]
 pub use chunks::{ChunkMemory, MemoryChunks};
-pub use cipher::{Cipher, KeyBytes, random_bytes};
 pub use commit_queue::{CommitBatch, CommitQueue};
 #[cfg(any(test, feature = "testing"))]
 pub use committer::NoopCommitObserver;

@@ -21,7 +21,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rocksdb::{CompactOptions, DB, ReadOptions, WriteBatch, WriteOptions};
 
-use super::cipher::Cipher;
 use super::disk_reserve::DiskReserve;
 use super::rocks_codec::Codec;
 use super::rocks_deletions::Deletions;
@@ -32,6 +31,7 @@ use super::rocks_options::{Resources, RocksConfig};
 use super::rocks_shred::Shredder;
 use super::rocks_view::Views;
 use super::torn_tail;
+use crate::crypto::Cipher;
 use crate::model::limits;
 use crate::ports::store::{
     DiskSpace, Durability, Family, ReserveShare, Store, StoreError, StoreView, Update, Visit, WriteSet,

@@ -19,8 +19,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::DBRawIterator;
 
-use super::cipher::Cipher;
 use super::rocks_errors;
+use crate::crypto::Cipher;
 use crate::ports::store::{Family, StoreError, Visit};
 use crate::wire::keys::confidential;
 

@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::cipher::Cipher;
 use super::identity;
 use super::rocks::RocksStore;
 use super::rocks_open::database_dir;
 use super::rocks_options::RocksConfig;
+use crate::crypto::Cipher;
 use crate::ports::store::{Durability, Family, Store as _, StoreError, WriteSet};
 
 /// File in the database directory that holds the fingerprint of the data key.

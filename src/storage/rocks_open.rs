@@ -11,13 +11,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::{ColumnFamily, DB};
 
-use super::cipher::Cipher;
 use super::disk_reserve::DiskReserve;
 use super::rocks_codec::Codec;
 use super::rocks_encryption::is_encrypted;
 use super::rocks_errors;
 use super::rocks_options::{Resources, RocksConfig};
 use super::wal_tail::{self, TruncatedTail, WalTail};
+use crate::crypto::Cipher;
 use crate::ports::store::{Family, StoreError};
 
 pub(super) fn database_dir(dir: &Path) -> PathBuf {

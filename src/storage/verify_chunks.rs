@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use crate::crypto::Cipher;
 use crate::model::hlc::WallTime;
 use crate::model::object::ChunkId;
 use crate::model::record::{RecordType, RowId};
@@ -14,7 +15,6 @@ use crate::storage::chunk_references::{
     ReferenceStatus, all_needed_by, needed_by, reference_key, referenced_after,
 };
 use crate::storage::chunks::check_chunks;
-use crate::storage::cipher::Cipher;
 use crate::storage::disks::Disks;
 use crate::wire::keys::chunks as keys;
 use crate::wire::keys::references::Referrer;

@@ -16,13 +16,14 @@ use crate::cli::node::fail;
 use crate::cli::output::print_line;
 use crate::cli::{client_command, missing_objects};
 use crate::config::ClusterConfig;
+use crate::crypto::Cipher;
 use crate::model::ids::SubKey;
 use crate::model::placement::CopyId;
 use crate::model::record::RowId;
 use crate::node::verify::{VerifyReport, placement_copies, verify};
 use crate::node::{init_telemetry, load_cipher};
 use crate::objects::ScanDepth;
-use crate::storage::{Cipher, is_encrypted, permissions};
+use crate::storage::{is_encrypted, permissions};
 
 /// Arguments of `atoll verify`.
 #[derive(Debug, Args)]

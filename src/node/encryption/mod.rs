@@ -19,13 +19,12 @@ pub use self::root_key::{KeyError, add_root_key};
 use self::root_key::{RootKey, WrappedKey, read_optional, write_durably};
 use crate::config::{ClusterConfig, DiskConfig, EncryptionConfig};
 use crate::coordinator::encryption::{EncryptionAdmin, EncryptionView};
+use crate::crypto::{Cipher, KeyBytes, random};
 use crate::model::ids::RegionId;
 use crate::node::metrics_page::Page;
 use crate::node::options::NodeOptions;
 use crate::ports::error_chain;
-use crate::storage::{
-    Cipher, DATA_KEY_COPY, DATA_KEY_FILE, FileChunks, FileShards, KeyBytes, is_encrypted, random_bytes,
-};
+use crate::storage::{DATA_KEY_COPY, DATA_KEY_FILE, FileChunks, FileShards, is_encrypted};
 use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
 
 /// Interval between checks of the root key. Each check sends two requests to Vault.
@@ -152,7 +151,7 @@ impl Encryption {
             None if is_encrypted(data) => return Err(KeyError::InvalidDataKey),
             None => match DataKeyFile::read_copy(data, disks).await? {
                 Some(copy) => (root_keys.unwrap(&copy.wrapped).await?.0, None),
-                None => (random_bytes(), None),
+                None => (random(), None),
             },
         };
         let is_new = root_key.is_none();

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::vault::VaultKey;
 use crate::config::RootKeyConfig;
+use crate::crypto::{Cipher, KeyBytes, random};
 use crate::model::ids::RegionId;
-use crate::storage::{Cipher, KeyBytes, random_bytes};
 use crate::transport::certificates::{Overwrite, write_atomic};
 
 /// Associated data of a data key that a key file wraps.
@@ -119,7 +119,7 @@ pub(super) async fn write_durably(path: &Path, text: String) -> Result<(), KeyEr
 /// # Errors
 /// Fails if the file is not a root key file or cannot be written.
 pub async fn add_root_key(path: &Path) -> Result<String, KeyError> {
-    let (old, key) = (read_optional(path).await?.unwrap_or_default(), random_bytes());
+    let (old, key) = (read_optional(path).await?.unwrap_or_default(), random());
     let text = format!("{}\n{old}", HEXLOWER.encode(&key));
     KeyFile(path.to_owned()).parse(&text)?;
     write_durably(path, text).await?;

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use super::root_key::{KeyError, RootKey, WrappedKey};
 use crate::auth::http::{self, BoxError};
+use crate::crypto::KeyBytes;
 use crate::ports::error_chain;
-use crate::storage::KeyBytes;
 
 /// A [`VaultConfig`](crate::config::VaultConfig) with its paths and placeholders resolved.
 pub(super) struct VaultKey {

@@ -7,11 +7,11 @@ use bytes::Bytes;
 
 use super::reader::Reader;
 use super::recovery;
+use crate::crypto::Cipher;
 use crate::model::hlc::WallTime;
 use crate::model::object::ChunkId;
 use crate::ports::chunks::ChunkError;
 use crate::ports::store::{Store, StoreError};
-use crate::storage::cipher::Cipher;
 use crate::storage::disks::Disks;
 use crate::wire::chunks::SegmentNumber;
 

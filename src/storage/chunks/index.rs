@@ -14,11 +14,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::segment;
+use crate::crypto::Cipher;
 use crate::model::chunk::ChunkOwner;
 use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
-use crate::storage::cipher::Cipher;
 use crate::storage::disks::{CHUNKS_DIRECTORY, Disk, Disks};
 use crate::wire::chunks::{
     ChunkLocation, RecordHeader, SegmentNumber, SegmentUsage, decode_owner_bytes, encode_owner_bytes,

@@ -41,6 +41,7 @@ use self::queue::{Put, Queue};
 use self::reader::Reader;
 use self::stalls::DiskOperations;
 use self::writer::Writer;
+use crate::crypto::Cipher;
 use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::limits;
 use crate::model::object::ChunkId;
@@ -49,7 +50,6 @@ use crate::ports::chunks::{
 };
 use crate::ports::clock::Clock;
 use crate::ports::store::{Store, StoreError};
-use crate::storage::cipher::Cipher;
 use crate::storage::compression::{compress, is_compressible};
 use crate::storage::disks::{Disks, store_error};
 use crate::supervision::{ThreadExit, spawn_thread};

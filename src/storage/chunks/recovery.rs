@@ -13,10 +13,10 @@ use bytes::Bytes;
 
 use super::index::Index;
 use super::segment::{self, OpenSegment};
+use crate::crypto::Cipher;
 use crate::model::limits;
 use crate::ports::store::{Durability, Store, StoreError};
 use crate::storage::chunk_references::manifest_references;
-use crate::storage::cipher::Cipher;
 use crate::storage::disks::{Disk, Disks, store_error};
 use crate::wire::chunks::{RecordHeader, SegmentHeader, SegmentNumber};
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::io::{pread, retry_on_intr};
 
-use crate::storage::cipher::Cipher;
+use crate::crypto::Cipher;
 use crate::storage::compression::decompress;
 use crate::storage::disks::Disk;
 use crate::wire::chunks::{RecordHeader, SEALED_OVERHEAD_BYTES, SegmentHeader, SegmentNumber};

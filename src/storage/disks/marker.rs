@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::has_object_data;
 use crate::config::DiskConfig;
-use crate::storage::cipher::random_bytes;
+use crate::crypto::random;
 
 const MARKER_FILE: &str = "atoll-disk";
 const REGISTRY_FILE: &str = "disks.json";
@@ -330,7 +330,7 @@ impl Registry {
         self.check_originals(configured)?;
         if self.id.is_empty() && !new.is_empty() {
             // Stored first, so that a crash cannot leave markers with an unknown owner.
-            self.id = HEXLOWER.encode(&random_bytes::<16>());
+            self.id = HEXLOWER.encode(&random::<16>());
             self.store()?;
         }
         let stored = self.clone();

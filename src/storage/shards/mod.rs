@@ -31,6 +31,7 @@ use tokio::time::timeout;
 
 #[cfg(any(test, feature = "testing"))]
 pub use self::memory::{MemoryCold, MemoryShards};
+use crate::crypto::Cipher;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::pack::{PackDescription, ShardId, ShardState};
@@ -38,7 +39,6 @@ use crate::model::storage_class::Tier;
 use crate::model::storage_report::DiskReport;
 use crate::ports::shards::{ShardError, ShardStore};
 use crate::ports::store::{Store, StoreError};
-use crate::storage::cipher::Cipher;
 use crate::storage::disks::{CHECK_TIMEOUT, Disk, Disks, SHARD_DIRECTORIES, store_error};
 use crate::storage::pack_catalog::PackCatalog;
 use crate::storage::partition::ReadError;

@@ -14,8 +14,8 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
 use super::{block_context, crc64, open_block, seal_block};
+use crate::crypto::Cipher;
 use crate::model::pack::{PackDescription, ShardId};
-use crate::storage::cipher::Cipher;
 use crate::wire::packs::{decode, encode};
 
 const MAGIC: &[u8; 8] = b"atollpk1";

@@ -13,13 +13,13 @@ use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
 use parking_lot::{Mutex, RwLock};
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
-use ring::rand::{SecureRandom as _, SystemRandom};
 
+use crate::crypto::gcm::{Gcm, TAG_BYTES};
+use crate::crypto::{KeyBytes, NONCE_BYTES, random};
 use crate::wire::chunks::SEALED_OVERHEAD_BYTES;
 
 const SALT_BYTES: usize = 12;
-const HEADER_BYTES: usize = SEALED_OVERHEAD_BYTES - MAX_TAG_LEN;
+const HEADER_BYTES: usize = SEALED_OVERHEAD_BYTES - TAG_BYTES;
 /// A message advances the counter by one, and by one more for each unit of this size.
 const COUNTER_UNIT_BYTES: usize = 4096;
 /// Counter value at which a new subkey is derived. A subkey thus encrypts at most 64 GiB, which is
@@ -28,13 +28,10 @@ const COUNTER_MAX: usize = 1 << 24;
 
 type Salt = [u8; SALT_BYTES];
 
-/// A 256-bit secret.
-pub type KeyBytes = [u8; 32];
-
 /// The subkey that encrypts new values.
 struct Current {
     salt: Salt,
-    key: Arc<LessSafeKey>,
+    key: Arc<Gcm>,
     counter: usize,
 }
 
@@ -44,48 +41,31 @@ pub struct Cipher {
     subkey_secret: KeyBytes,
     current: Mutex<Current>,
     /// Subkeys that have authenticated a value. Grows by one per restart and per 64 GiB written.
-    subkeys: RwLock<HashMap<Salt, Arc<LessSafeKey>>>,
-    deterministic_key: LessSafeKey,
+    subkeys: RwLock<HashMap<Salt, Arc<Gcm>>>,
+    deterministic_key: Gcm,
     nonce_secret: KeyBytes,
 }
 
-/// Returns bytes from the operating system's random number generator.
-#[must_use]
-pub fn random_bytes<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    let filled = SystemRandom::new().fill(&mut bytes);
-    filled.expect("the operating system provides randomness");
-    bytes
+fn subkey(secret: &KeyBytes, salt: &Salt) -> Arc<Gcm> {
+    Arc::new(Gcm::new(blake3::keyed_hash(secret, salt).as_bytes()))
 }
 
-fn aes_key(bytes: &KeyBytes) -> LessSafeKey {
-    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, bytes).expect("the key has 256 bits"))
-}
-
-fn subkey(secret: &KeyBytes, salt: &Salt) -> Arc<LessSafeKey> {
-    Arc::new(aes_key(blake3::keyed_hash(secret, salt).as_bytes()))
-}
-
-fn counter_nonce(counter: &[u8]) -> Nonce {
-    let mut nonce = [0; NONCE_LEN];
+fn counter_nonce(counter: &[u8]) -> [u8; NONCE_BYTES] {
+    let mut nonce = [0; NONCE_BYTES];
     nonce[..counter.len()].copy_from_slice(counter);
-    Nonce::assume_unique_for_key(nonce)
+    nonce
 }
 
 /// Appends the ciphertext and the tag of `plain` to `output`.
-fn append_sealed(key: &LessSafeKey, nonce: Nonce, context: &[u8], plain: &[u8], output: &mut Vec<u8>) {
+fn append_sealed(key: &Gcm, nonce: [u8; NONCE_BYTES], context: &[u8], plain: &[u8], output: &mut Vec<u8>) {
     let start = output.len();
     output.extend_from_slice(plain);
-    let tag = key.seal_in_place_separate_tag(nonce, Aad::from(context), &mut output[start..]);
-    output.extend_from_slice(
-        tag.expect("messages are far below the cipher's size limit")
-            .as_ref(),
-    );
+    key.seal(nonce, context, output, start);
 }
 
 impl Current {
     fn new(secret: &KeyBytes) -> Self {
-        let salt = random_bytes();
+        let salt = random();
         Self {
             salt,
             key: subkey(secret, &salt),
@@ -105,7 +85,7 @@ impl Cipher {
             current: Mutex::new(Current::new(&subkey_secret)),
             subkey_secret,
             subkeys: RwLock::default(),
-            deterministic_key: aes_key(&derive("atoll 2026 storage key encryption v1")),
+            deterministic_key: Gcm::new(&derive("atoll 2026 storage key encryption v1")),
             nonce_secret: derive("atoll 2026 storage key nonces v1"),
         }
     }
@@ -135,46 +115,40 @@ impl Cipher {
 
     /// Decrypts the output of [`Self::seal`] in place. Returns `None` if authentication fails.
     #[must_use]
-    pub fn open(&self, context: &[u8], mut sealed: Vec<u8>) -> Option<Vec<u8>> {
+    pub fn open(&self, context: &[u8], sealed: Vec<u8>) -> Option<Vec<u8>> {
         let (salt, counter) = sealed.get(..HEADER_BYTES)?.split_first_chunk::<SALT_BYTES>()?;
         let (salt, nonce) = (*salt, counter_nonce(counter));
         let cached = self.subkeys.read().get(&salt).cloned();
         let is_new = cached.is_none();
         let key = cached.unwrap_or_else(|| subkey(&self.subkey_secret, &salt));
-        let plain = key.open_within(nonce, Aad::from(context), &mut sealed, HEADER_BYTES..);
-        let len = plain.ok()?.len();
-        sealed.truncate(len);
+        let plain = key.open(nonce, context, sealed, HEADER_BYTES)?;
         if is_new {
             self.subkeys.write().insert(salt, key);
         }
-        Some(sealed)
+        Some(plain)
     }
 
     /// Like [`Self::seal`], but equal inputs have equal outputs, so that the result can be looked up.
     /// The nonce is a keyed hash of both inputs, as in the SIV construction (Rogaway and Shrimpton,
     /// 2006).
-    pub(super) fn seal_deterministic(&self, context: &[u8], plain: &[u8], output: &mut Vec<u8>) {
+    pub(crate) fn seal_deterministic(&self, context: &[u8], plain: &[u8], output: &mut Vec<u8>) {
         let mut hasher = blake3::Hasher::new_keyed(&self.nonce_secret);
         hasher.update(&(context.len() as u64).to_be_bytes());
         let hash = hasher.update(context).update(plain).finalize();
-        let nonce: [u8; NONCE_LEN] = *hash.as_bytes().first_chunk().expect("a hash has 32 bytes");
+        let nonce: [u8; NONCE_BYTES] = *hash.as_bytes().first_chunk().expect("a hash has 32 bytes");
         output.extend_from_slice(&nonce);
-        let nonce = Nonce::assume_unique_for_key(nonce);
         append_sealed(&self.deterministic_key, nonce, context, plain, output);
     }
 
     /// Returns `context` followed by the plaintext of the output of [`Self::seal_deterministic`], or
     /// `None` if authentication fails.
-    pub(super) fn open_deterministic(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn open_deterministic(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, ciphertext) = sealed.split_first_chunk()?;
-        let (nonce, mut output) = (
-            Nonce::assume_unique_for_key(*nonce),
-            [context, ciphertext].concat(),
-        );
-        let key = &self.deterministic_key;
-        let plain = key.open_in_place(nonce, Aad::from(context), &mut output[context.len()..]);
-        let len = plain.ok()?.len();
-        output.truncate(context.len() + len);
+        let mut buffer = Vec::with_capacity(context.len() + ciphertext.len());
+        buffer.extend_from_slice(ciphertext);
+        let mut output = self.deterministic_key.open(*nonce, context, buffer, 0)?;
+        output.extend_from_slice(context);
+        output.rotate_right(context.len());
         Some(output)
     }
 }

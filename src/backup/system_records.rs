@@ -13,6 +13,7 @@ use crate::backup::reconcile::Reconciler;
 use crate::backup::restore::{Restore, RestoreScope};
 use crate::backup::target::Target;
 use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::retention_caps::{self, RetentionCaps};
 use crate::catalog::{kms_keys, system_records};
 use crate::coordinator::kms_keys::identity;
 use crate::coordinator::proxied;
@@ -88,7 +89,9 @@ impl Restore<'_> {
             for event in page {
                 let key = event.row.record.key.as_str();
                 let is_operational = OPERATIONAL_PREFIXES.iter().any(|prefix| key.starts_with(prefix));
-                if !is_operational && !access_key::is_key(&event.row.record) {
+                let is_restored =
+                    access_key::is_key(&event.row.record) || key.starts_with(retention_caps::PREFIX);
+                if !is_operational && !is_restored {
                     let kind = key.split([':', '/']).next().unwrap_or(key);
                     *counts.entry(kind.to_owned()).or_default() += 1;
                 }
@@ -122,8 +125,9 @@ impl Restore<'_> {
         let (mut keys, mut pages) = (Vec::new(), self.system_reconciler().wanted_pages());
         while let Some(page) = pages.try_next().await? {
             keys.extend(
-                page.into_iter()
-                    .filter(|event| access_key::is_key(&event.row.record)),
+                page.into_iter().filter(|event| {
+                    access_key::is_key(&event.row.record) && !self.is_of_dropped_tenant(event)
+                }),
             );
         }
         for key in &keys {
@@ -145,6 +149,36 @@ impl Restore<'_> {
             }
         }
         Ok(keys)
+    }
+
+    /// Returns whether an access key predates a drop of its tenant. Restoring the key would assign it
+    /// to the tenant's successor.
+    fn is_of_dropped_tenant(&self, event: &Event) -> bool {
+        if let Some(auth_key) = &self.backups.access.rules.auth_key
+            && let Some(id) = access_key::id_of(&event.row.record)
+            && let Some(Value::Register(versions)) = &event.value
+        {
+            return versions.iter().any(|(version, content)| {
+                let tenant = auth_key
+                    .verify(id, &content.payload)
+                    .ok()
+                    .and_then(|key| key.grant.tenant);
+                tenant.is_some_and(|tenant| version.hlc < self.settings.tenant_generation(tenant))
+            });
+        }
+        false
+    }
+
+    /// Restores the Object Lock limits of all tenants.
+    pub(super) async fn restore_retention_caps(&self) -> Result<(), BackupError> {
+        for tenant in self.settings.retention_caps.tenants() {
+            if let Some(days) = self.settings.max_retention_days(tenant) {
+                let write =
+                    RetentionCaps::write(tenant, self.backups.namespaces.tenant_generation(tenant), days);
+                self.backups.global_iam.write_all(vec![write]).await?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn system_reconciler(&self) -> Reconciler<'_> {

@@ -13,9 +13,10 @@ use tokio::sync::Notify;
 use crate::auth::oidc::Providers;
 use crate::auth::{AuthKey, RecordError, SecretFingerprint};
 use crate::catalog::key_usage::{KeyUsage, TenantUsage};
+use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::system_records::{Catalog, read_all};
 use crate::model::access::{AccessKey, AccessKeyId, Grant, Principal, Role, RuleId};
-use crate::model::hlc::WallTime;
+use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::rate_limit::RateLimit;
 use crate::model::record::RecordId;
@@ -78,6 +79,8 @@ pub struct KnownKey {
     /// IDs (dots) of the changes that wrote the key's current versions. A region that has applied
     /// these changes is up to date for this key.
     pub changes: Vec<Dot>,
+    /// Timestamp of the oldest current version. `None` before the record is read.
+    written: Option<Hlc>,
     /// Whether the record was modified without `auth.key` and must be rewritten.
     needs_rewrite: bool,
     /// Fingerprint and optional expiry time of each secret.
@@ -132,6 +135,8 @@ pub struct AccessCatalog {
     /// Combined resource accounting for all anonymous clients.
     pub anonymous_usage: Arc<KeyUsage>,
     violations: Arc<Violations>,
+    /// Provides the generations of tenants.
+    namespaces: Arc<NamespaceCatalog>,
     keys: RwLock<BTreeMap<AccessKeyId, KnownKey>>,
     /// Resource accounting for every tenant that has ever had a key.
     tenants: Mutex<BTreeMap<Tenant, Arc<TenantUsage>>>,
@@ -157,6 +162,7 @@ impl AccessCatalog {
             started_at,
             changed: Notify::new(),
             violations,
+            namespaces: Arc::default(),
             keys: RwLock::default(),
             tenants: Mutex::default(),
             users: BTreeMap::new(),
@@ -171,6 +177,27 @@ impl AccessCatalog {
         catalog.load_accepted_keys(store)?;
         read_all(&catalog, store)?;
         Ok(catalog)
+    }
+
+    /// Makes the catalog read the generations of tenants from `namespaces`.
+    #[must_use]
+    pub fn with_tenants_of(self, namespaces: Arc<NamespaceCatalog>) -> Self {
+        Self { namespaces, ..self }
+    }
+
+    /// Returns whether a key belongs to a dropped tenant, or `None` if the key is unknown. Such a key
+    /// counts as revoked even if the drop missed it, and is hidden from the tenant's successor.
+    pub fn is_dropped(&self, id: AccessKeyId) -> Option<bool> {
+        self.keys.read().get(&id).map(|known| self.predates_drop(known))
+    }
+
+    fn predates_drop(&self, known: &KnownKey) -> bool {
+        let owned = known.key.grant.tenant.zip(known.written);
+        owned.is_some_and(|(tenant, written)| written < self.namespaces.tenant_generation(tenant))
+    }
+
+    fn is_managed_by(&self, known: &KnownKey, admin: &Grant) -> bool {
+        admin.manages(&known.key.grant) && (admin.tenant.is_none() || !self.predates_drop(known))
     }
 
     /// Loads this node's saved copy of the last verified state of each access key.
@@ -188,6 +215,7 @@ impl AccessCatalog {
                 let restored = KnownKey {
                     key,
                     changes: Vec::new(),
+                    written: None,
                     // The record may have been deleted, so assume that it needs a rewrite until it
                     // is read.
                     needs_rewrite: true,
@@ -303,7 +331,7 @@ impl AccessCatalog {
     pub fn authenticate(&self, id: AccessKeyId, secret: &str, now: WallTime) -> Option<KeyHolder> {
         let auth_key = self.rules.auth_key.as_ref()?;
         let keys = self.keys.read();
-        let known = keys.get(&id)?;
+        let known = keys.get(&id).filter(|known| !self.predates_drop(known))?;
         let matches_secret = |(fingerprint, until): &(SecretFingerprint, Option<WallTime>)| {
             // `<`: a secret is invalid from its expiry time onward.
             until.is_none_or(|until| now < until) && auth_key.matches_fingerprint(secret, fingerprint)
@@ -326,7 +354,9 @@ impl AccessCatalog {
         let auth_key = self.rules.auth_key.as_ref()?;
         let keys = self.keys.read();
         // `secrets` is empty if this node can no longer read the key's record.
-        let known = keys.get(&id).filter(|known| !known.secrets.is_empty())?;
+        let known = keys
+            .get(&id)
+            .filter(|known| !known.secrets.is_empty() && !self.predates_drop(known))?;
         let mut secrets = Vec::new();
         for secret in &known.key.secrets {
             // `<`: a secret is invalid from its expiry time onward.
@@ -370,7 +400,7 @@ impl AccessCatalog {
         self.keys
             .read()
             .get(&id)
-            .is_some_and(|known| known.key.is_revoked)
+            .is_some_and(|known| known.key.is_revoked || self.predates_drop(known))
     }
 
     /// Returns a key's permissions, or `None` if the key is unknown to this node.
@@ -388,14 +418,19 @@ impl AccessCatalog {
     /// Returns the keys that `admin` may manage, including revoked keys.
     pub fn keys(&self, admin: &Grant) -> Vec<(AccessKeyId, KnownKey)> {
         let keys = self.keys.read();
-        let governed = keys.iter().filter(|(_, known)| admin.manages(&known.key.grant));
-        governed.map(|(id, known)| (*id, known.clone())).collect()
+        let governed = keys.iter().filter(|(_, known)| self.is_managed_by(known, admin));
+        let listed = governed.map(|(id, known)| {
+            let mut listed = known.clone();
+            listed.key.is_revoked |= self.predates_drop(known);
+            (*id, listed)
+        });
+        listed.collect()
     }
 
     /// Returns the number of keys that `admin` may manage and the total number of unrevoked keys.
     pub fn count_keys(&self, admin: &Grant) -> (usize, usize) {
         let keys = self.keys.read();
-        let governed = keys.values().filter(|known| admin.manages(&known.key.grant));
+        let governed = keys.values().filter(|known| self.is_managed_by(known, admin));
         let active = keys.values().filter(|known| !known.key.is_revoked);
         (governed.count(), active.count())
     }
@@ -461,6 +496,7 @@ impl Catalog for AccessCatalog {
             usage: (!key.is_revoked).then_some(usage),
             key,
             changes: row.versions().iter().map(|version| version.dot).collect(),
+            written: row.versions().iter().map(|version| version.hlc).min(),
             needs_rewrite,
             secrets,
         };
@@ -504,6 +540,7 @@ mod tests {
         let known = KnownKey {
             key,
             changes: Vec::new(),
+            written: None,
             needs_rewrite: false,
             secrets: Vec::new(),
             usage: None,

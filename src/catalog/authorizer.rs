@@ -99,7 +99,16 @@ impl Authorizer {
         };
         let settings = self.namespaces.read(bucket, |config| config.bucket.clone());
         let policy = self.namespaces.policy(bucket);
-        requester.is_allowed_on_bucket(access, &settings.unwrap_or_default(), policy.as_ref())
+        let settings = settings.unwrap_or_default();
+        // A tenant does not inherit the grants to a dropped tenant of the same name.
+        if let Some(policy) = &policy
+            && let Some(tenant) = requester.grant.and_then(|grant| grant.tenant)
+            && settings.policy_predates(self.namespaces.tenant_generation(tenant))
+            && !requester.is_allowed_unnamed(access, &settings, policy)
+        {
+            return false;
+        }
+        requester.is_allowed_on_bucket(access, &settings, policy.as_ref())
     }
 
     /// Checks that the principal of a local or forwarded request is allowed to make it.

@@ -44,6 +44,8 @@ pub struct TenantUsage {
     /// Token buckets that rate-limit audited admin requests. Each bucket is stored as the time at
     /// which it will be full again. Index 0 is for reads, and index 1 is for changes.
     audit_full_at: [AtomicU64; 2],
+    /// The generation of the tenant that the token buckets belong to.
+    generation: AtomicU64,
     /// Serializes access key creation. The lock is held from the check of
     /// [`limits::TENANT_KEYS_MAX`] until the new key is stored.
     pub(crate) key_creation: Mutex<()>,
@@ -61,6 +63,7 @@ impl TenantUsage {
             namespace,
             usage,
             audit_full_at: Default::default(),
+            generation: AtomicU64::new(0),
             key_creation: Mutex::new(()),
         }
     }
@@ -178,6 +181,15 @@ impl RateLimiter {
         let Some(tenant) = &usage.tenant else {
             return Ok(());
         };
+        let generation = tenant
+            .namespace
+            .as_tenant()
+            .map_or(0, |name| self.namespaces.tenant_generation(name).0);
+        if generation > 0 && tenant.generation.fetch_max(generation, Ordering::Relaxed) < generation {
+            for full_at in tenant.audit_full_at.iter().chain([&tenant.usage.full_at]) {
+                full_at.store(0, Ordering::Relaxed);
+            }
+        }
         let limit = self.namespaces.read(&tenant.namespace, |config| config.limit);
         let message_parts = (
             "all keys of your tenant together",

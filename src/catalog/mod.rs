@@ -20,5 +20,6 @@ pub mod namespace_usage;
 pub mod namespaces;
 pub mod quotas;
 pub mod restore;
+pub(crate) mod retention_caps;
 pub mod scope;
 pub(crate) mod system_records;

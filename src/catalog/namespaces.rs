@@ -13,6 +13,7 @@ use crate::catalog::bindings::BindingCatalog;
 use crate::catalog::dns_drains::DnsDrains;
 use crate::catalog::link_caps::LinkCaps;
 use crate::catalog::restore::{self, RestoreState};
+use crate::catalog::retention_caps::{self, RetentionCaps};
 use crate::catalog::system_records::{self, Catalog, read_all};
 use crate::model::binding::{Binding, BindingState};
 use crate::model::bucket::{self, Bucket};
@@ -69,6 +70,7 @@ pub struct NamespaceCatalog {
     pub restore: RestoreState,
     pub(crate) dns_drains: DnsDrains,
     pub(crate) link_caps: LinkCaps,
+    pub(crate) retention_caps: RetentionCaps,
 }
 
 #[derive(Debug, Default)]
@@ -99,6 +101,11 @@ impl NamespaceCatalog {
         read_all(&catalog, store)?;
         for record in system_records::record_ids_with_prefix(store, &Namespace::iam(), restore::KEY)? {
             system_records::read(&catalog.restore, store, &record)?;
+        }
+        for record in
+            system_records::record_ids_with_prefix(store, &Namespace::iam(), retention_caps::PREFIX)?
+        {
+            system_records::read(&catalog.retention_caps, store, &record)?;
         }
         Ok(catalog)
     }
@@ -159,6 +166,46 @@ impl NamespaceCatalog {
     /// Calls `read` with the generations of all namespaces, under the read lock.
     pub fn generations<T>(&self, read: impl FnOnce(&Generations) -> T) -> T {
         read(&self.generations.read())
+    }
+
+    /// Returns the timestamp of a tenant's latest drop, or zero. Older records that name the tenant
+    /// belong to a predecessor (decision 0118).
+    pub fn tenant_generation(&self, tenant: Tenant) -> Hlc {
+        let generations = self.global.as_deref().unwrap_or(self).generations.read();
+        if generations.is_empty() {
+            return Hlc::ZERO;
+        }
+        generations.current(&Namespace::for_tenant(tenant))
+    }
+
+    /// Returns a tenant's Object Lock limit, or `None` if no cluster admin has set it.
+    pub fn max_retention_days(&self, tenant: Tenant) -> Option<u32> {
+        let global = self.global.as_deref().unwrap_or(self);
+        global.retention_caps.days(tenant, self.tenant_generation(tenant))
+    }
+
+    /// Checks that the tenant of `bucket` may use Object Lock with a retention of `days`.
+    pub(crate) fn check_retention(&self, bucket: &Namespace, days: u64) -> Result<(), RegionError> {
+        let Some(tenant) = bucket.tenant() else {
+            return Ok(());
+        };
+        // Version 1.0.0 had no limits, so a tenant that already uses Object Lock may continue.
+        let uses_locks = || {
+            self.has_object_lock(bucket) || self.check_no_object_lock(&Namespace::for_tenant(tenant)).is_err()
+        };
+        match self.max_retention_days(tenant) {
+            None if uses_locks() => Ok(()),
+            None | Some(0) => Err(RegionError::NotAllowed(
+                "the bucket's tenant may not use Object Lock: have a cluster admin run \
+                 `atoll namespace put TENANT/ --max-retention-days DAYS`"
+                    .to_owned(),
+            )),
+            Some(max) if days > u64::from(max) => Err(RegionError::NotAllowed(format!(
+                "a retention of {days} days exceeds the tenant's limit of {max}: shorten the requested \
+                 or default retention, or have a cluster admin raise max_retention_days"
+            ))),
+            Some(_) => Ok(()),
+        }
     }
 
     /// Returns the name under which the current settings of a namespace or tenant are stored.

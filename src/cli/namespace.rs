@@ -100,6 +100,9 @@ pub(crate) struct NamespacePutArgs {
     /// Maximum burst of requests after an idle period [default: the value of --rate]
     #[arg(long, value_name = "COUNT", requires = "rate", value_parser = parse_limit)]
     burst: Option<Value>,
+    /// Allow a tenant to use Object Lock with retention periods up to this length; 0 forbids new locks
+    #[arg(long, value_name = "DAYS")]
+    max_retention_days: Option<u32>,
     /// The placements that a tenant may use, separated by commas; the first is the default
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     allowed_placements: Vec<PlacementName>,
@@ -144,6 +147,7 @@ impl NamespacePutArgs {
             ("quota_bytes", self.quota_bytes.clone()),
             ("rate", self.rate.clone()),
             ("burst", self.burst.clone()),
+            ("max_retention_days", self.max_retention_days.map(Value::from)),
             ("force", self.force.then_some(Value::Bool(true))),
         ];
         let settings = settings.into_iter();

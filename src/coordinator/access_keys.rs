@@ -315,11 +315,15 @@ impl AccessKeys {
                 )));
             }
         };
-        let key = key.ok_or_else(|| {
+        let is_dropped = self.access.is_dropped(id) == Some(true);
+        let key = key.filter(|_| admin.tenant.is_none() || !is_dropped);
+        let mut key = key.ok_or_else(|| {
             RegionError::NotFound(format!(
                 "access key {id} does not exist: run `atoll key list` to see the existing keys"
             ))
         })?;
+        // Prevents updates, whose timestamps would assign the key to the tenant's successor.
+        key.is_revoked |= is_dropped;
         Ok((key, row))
     }
 

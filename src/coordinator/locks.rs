@@ -22,7 +22,8 @@ impl LockClock<'_> {
     /// disregard the retention periods that have ended.
     ///
     /// # Errors
-    /// Fails if a default retention is needed and too few clocks are known.
+    /// Fails if a default retention is needed, and exceeds the tenant's limit or too few clocks are
+    /// known.
     pub(super) fn prepare(
         &self,
         namespaces: &NamespaceCatalog,
@@ -46,6 +47,7 @@ impl LockClock<'_> {
                     config.bucket.as_ref()?.default_retention()
                 })
             {
+                namespaces.check_retention(&write.namespace, default.days().into())?;
                 let retention = Some(default.starting_at(self.median_time()?));
                 *version = Arc::new(version.with_lock(Lock {
                     retention,

@@ -16,7 +16,8 @@ use crate::model::erasure::{
     Scope, Stage, Vectors,
 };
 use crate::model::errors::RegionError;
-use crate::model::ids::RegionId;
+use crate::model::hlc::Hlc;
+use crate::model::ids::{RegionId, Tenant};
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -88,9 +89,23 @@ impl Erasures {
         self.check_engine(&scope)?;
         self.writer.namespaces.check_no_object_lock(&scope.namespace)?;
         let vectors = self.writer.settled_vectors().await?;
-        check_limits(&self.records.pending()?.erasures, &scope)?;
+        let dropped = self.dropped_through(scope.namespace.tenant());
+        check_limits(&self.records.pending()?.erasures, &scope, dropped)?;
         let id = ErasureId::new(self.clock.now(), self.entropy.next_u64());
         self.start(id, scope, vectors).await
+    }
+
+    /// Returns the highest ID that an erasure of a tenant's predecessors can have.
+    fn dropped_through(&self, tenant: Option<Tenant>) -> Option<ErasureId> {
+        let generation = self.writer.namespaces.tenant_generation(tenant?);
+        (generation != Hlc::ZERO).then(|| ErasureId::new(generation.wall(), u64::MAX))
+    }
+
+    /// Returns whether an erasure may concern a predecessor of the admin's tenant. A repeat does not
+    /// record the time of the original erasure.
+    pub(crate) fn is_of_predecessor(&self, view: &ErasureView, admin: &Grant) -> bool {
+        self.dropped_through(admin.tenant)
+            .is_some_and(|last| view.id <= last || view.job.is_repeat())
     }
 
     /// Rejects an erasure that would store a key outside its placement, and miss its records.
@@ -172,6 +187,7 @@ impl Erasures {
         limit: usize,
     ) -> Result<Vec<ErasureView>, RegionError> {
         self.catch_up().await;
+        let after = after.max(self.dropped_through(admin.tenant));
         let pending = self.records.pending()?.erasures;
         let pending = pending
             .iter()
@@ -343,10 +359,11 @@ impl Erasures {
     }
 }
 
-fn check_limits(pending: &[Erasure], scope: &Scope) -> Result<(), RegionError> {
+fn check_limits(pending: &[Erasure], scope: &Scope, dropped: Option<ErasureId>) -> Result<(), RegionError> {
     let tenant = scope.namespace.whole_tenant();
-    let is_of_tenant =
-        |erasure: &&Erasure| tenant.is_some() && erasure.job.scope.namespace.whole_tenant() == tenant;
+    let is_of_tenant = |erasure: &&Erasure| {
+        tenant.is_some() && Some(erasure.id) > dropped && erasure.job.scope.namespace.whole_tenant() == tenant
+    };
     let (holder, limit) =
         if pending.iter().filter(is_of_tenant).count() >= limits::TENANT_ERASURES_PENDING_MAX {
             ("tenant", limits::TENANT_ERASURES_PENDING_MAX)

@@ -57,6 +57,11 @@ pub(crate) struct Feeds {
     pub(crate) frontier: Arc<Mutex<Option<Arc<Frontier>>>>,
 }
 
+/// Returns whether a consumer belongs to a dropped namespace and only awaits deletion.
+fn is_dropped(namespaces: &NamespaceCatalog, consumer: &Consumer) -> bool {
+    matches!(&consumer.id, ConsumerId::Feed(namespace, _) if namespaces.is_dropped(&namespace.with_generation(consumer.cursor.generation)))
+}
+
 impl Feeds {
     pub(crate) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         let feeds = Arc::clone(self);
@@ -220,6 +225,7 @@ impl Feeds {
     ) -> Result<Cursor, RegionError> {
         self.log.replicas.catch_up_with_configuration(namespace).await?;
         let found = self.consumers.get(&ConsumerId::Feed(namespace.clone(), name))?;
+        let found = found.filter(|consumer| !is_dropped(&self.namespaces, consumer));
         found.map(|consumer| consumer.cursor).ok_or_else(|| {
             RegionError::NotFound(format!(
                 "the namespace has no consumer {name}: create it by storing a cursor under that name"
@@ -244,7 +250,9 @@ impl Feeds {
             ConsumerId::Feed(namespace.clone(), name),
         );
         let is_of_tenant = |other: &&Consumer| match &other.id {
-            ConsumerId::Feed(other, _) => other.whole_tenant() == namespace.whole_tenant(),
+            ConsumerId::Feed(owner, _) => {
+                owner.whole_tenant() == namespace.whole_tenant() && !is_dropped(&self.namespaces, other)
+            }
             _ => false,
         };
         if self.consumers.get(&id)?.is_none()
@@ -270,10 +278,11 @@ impl Feeds {
             .catch_up_with_configuration(&Namespace::iam())
             .await?;
         let catalog = Arc::clone(&self.consumers);
+        let namespaces = Arc::clone(&self.namespaces);
         let reading = self.log.database.blocking.run(move || {
             let all = catalog.all()?;
             all.iter()
-                .filter(|consumer| filter(&consumer.id))
+                .filter(|consumer| filter(&consumer.id) && !is_dropped(&namespaces, consumer))
                 .map(|consumer| catalog.status(consumer))
                 .collect::<Result<_, _>>()
         });

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::hlc::WallTime;
+use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Key, Namespace, SubKey};
 use crate::model::limits;
 use crate::model::lock::DefaultRetention;
@@ -27,6 +27,9 @@ pub enum Versioning {
 /// Name of the document that holds the bucket policy. See
 /// [`Policy::for_bucket`](crate::model::policy::Policy::for_bucket).
 pub const POLICY: &str = "policy";
+/// Name of the document that holds the latest generation of the tenants that the policy named when it
+/// was set. Absent if none of these tenants had been dropped.
+pub const POLICY_GENERATION: &str = "policy_generation";
 /// Name of the document that holds the bucket's [`Acl`](crate::model::policy::Acl).
 pub const ACL: &str = "acl";
 /// Name of the document that holds the S3 Object Ownership setting, which controls whether ACLs
@@ -131,6 +134,16 @@ impl Bucket {
     #[must_use]
     pub fn default_retention(&self) -> Option<DefaultRetention> {
         DefaultRetention::parse(self.documents.get(OBJECT_LOCK)?)
+    }
+
+    /// Returns whether the policy was set before a tenant that it names started `generation`.
+    #[must_use]
+    pub fn policy_predates(&self, generation: Hlc) -> bool {
+        let known = self
+            .documents
+            .get(POLICY_GENERATION)
+            .and_then(|text| text.parse::<u64>().ok());
+        generation.wall() > self.created && generation.0 > known.unwrap_or(0)
     }
 
     /// Returns whether ACLs are enabled for the bucket.

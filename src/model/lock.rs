@@ -236,19 +236,24 @@ impl DefaultRetention {
         })
     }
 
-    /// Returns the retention of a version that is written at `now`. A period in years includes
-    /// every leap day that it could span.
+    /// Returns the length of the period. Years include every leap day that they could span.
+    #[must_use]
+    pub fn days(self) -> u32 {
+        let count = u32::from(self.count);
+        if self.is_in_years {
+            count * 365 + count.div_ceil(4)
+        } else {
+            count
+        }
+    }
+
+    /// Returns the retention of a version that is written at `now`.
     #[must_use]
     pub fn starting_at(self, now: WallTime) -> Retention {
-        let count = u32::from(self.count);
-        let days = match self.is_in_years {
-            true => count * 365 + count.div_ceil(4),
-            false => count,
-        };
         Retention {
             mode: self.mode,
             // Clients see milliseconds, and must be able to send the same date back.
-            until: WallTime::from_millis(now.as_millis()).plus(DAY * days),
+            until: WallTime::from_millis(now.as_millis()).plus(DAY * self.days()),
         }
     }
 }

@@ -72,6 +72,7 @@ mod splits;
 mod stalls;
 mod supervised;
 mod targets;
+mod tenant_identity;
 mod tenant_tokens;
 mod traces;
 mod visibility;

@@ -218,6 +218,7 @@ class Scenario:
         created = cli(self.home, "key", "create", "ada", "--role", "admin", "--tenant", "acme", "--auth-key", self.cluster.certificates / "auth.key")
         s3 = client(self.south.s3_url, attempts=10, key=re.search(r"\w+\.[\w-]{30,}", created)[0])
         until("the access key is accepted", s3.list_buckets)
+        cli(self.south, "namespace", "put", "acme/", "--max-retention-days", "30")
         location = {"LocationConstraint": "private"}
         s3.create_bucket(Bucket="records", CreateBucketConfiguration=location, ObjectLockEnabledForBucket=True)
         s3.create_bucket(Bucket="scratch")

@@ -30,6 +30,9 @@ const MODE_HEADER: &str = "x-amz-object-lock-mode";
 const DATE_HEADER: &str = "x-amz-object-lock-retain-until-date";
 const HOLD_HEADER: &str = "x-amz-object-lock-legal-hold";
 pub(super) const BYPASS_HEADER: &str = "x-amz-bypass-governance-retention";
+/// Tolerance for a client that computes the longest allowed retention from its own clock. Equals
+/// the skew that request signatures allow.
+const CLIENT_SKEW_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Enables Object Lock, and therefore versioning, on a bucket that is being created.
 pub(super) fn init_bucket(call: &Call, name: &Namespace, bucket: &mut Bucket) -> Result<(), S3Error> {
@@ -39,6 +42,7 @@ pub(super) fn init_bucket(call: &Call, name: &Namespace, bucket: &mut Bucket) ->
     ] {
         call.require(permission, (name, None), &call.authorized().context)?;
     }
+    check_tenant_limit(call, name, None)?;
     bucket.versioning = Versioning::Enabled;
     bucket.documents.insert(OBJECT_LOCK.to_owned(), String::new());
     Ok(())
@@ -109,6 +113,11 @@ pub(super) async fn set_configuration<T: Default>(
         let detail = "Object Lock requires versioning: enable versioning on the bucket first";
         return Err(error(S3ErrorCode::InvalidBucketState, detail));
     }
+    // A default retention can always be removed.
+    if default.is_some() || !bucket.settings.has_object_lock() {
+        let days = default.map_or(0, DefaultRetention::days);
+        call.api.namespaces.check_retention(&bucket.name, days.into())?;
+    }
     let text = default.map(|default| default.to_string()).unwrap_or_default();
     call.set_documents(&bucket, [(OBJECT_LOCK.to_owned(), Some(text))].into())
         .await?;
@@ -148,6 +157,14 @@ fn check_future(call: &Call, retention: Option<Retention>) -> Result<(), S3Error
         true => Err(invalid_argument("the retain-until date must be in the future")),
         false => Ok(()),
     }
+}
+
+/// Checks that the bucket's tenant may use Object Lock, and may lock a version for `retention`.
+fn check_tenant_limit(call: &Call, bucket: &Namespace, retention: Option<Retention>) -> Result<(), S3Error> {
+    let start = call.now().plus(CLIENT_SKEW_MAX);
+    let millis = retention.map_or(0, |retention| retention.until.millis_since(start));
+    let days = millis.div_ceil(DAY.as_secs() * 1000);
+    Ok(call.api.namespaces.check_retention(bucket, days)?)
 }
 
 fn parse_hold(status: &str) -> Result<bool, &'static str> {
@@ -211,6 +228,7 @@ pub(super) fn for_new_object(
         if is_requested {
             call.require(permission, (&bucket.name, Some(key)), &bucket.context)?;
             require_enabled(bucket)?;
+            check_tenant_limit(call, &bucket.name, lock.retention)?;
         }
     }
     check_future(call, lock.retention)?;
@@ -356,6 +374,11 @@ pub(super) async fn set_retention(
     let object = (input.key.as_str(), input.version_id.as_deref());
     let target = Target::open(call, "PutObjectRetention", object, &values).await?;
     check_future(call, retention)?;
+    // A retention that exceeds a lowered limit can be repeated or weakened.
+    let current = target.view.version.lock();
+    if current.merge(Lock { retention, ..current }) != current {
+        check_tenant_limit(call, &target.bucket.name, retention)?;
+    }
     let bypasses_governance = bypasses_governance(call, &target.bucket, &target.key);
     target
         .change(
@@ -393,5 +416,8 @@ pub(super) async fn set_legal_hold(
     let values = [(ConditionKey::LockLegalHold, hold_status(is_on).to_owned())];
     let object = (input.key.as_str(), input.version_id.as_deref());
     let target = Target::open(call, "PutObjectLegalHold", object, &values).await?;
+    if is_on {
+        check_tenant_limit(call, &target.bucket.name, None)?;
+    }
     target.change(call, LockChange::LegalHold(is_on)).await
 }

@@ -33,7 +33,18 @@ pub(super) async fn set_policy<T: Default>(call: &Call, policy: String) -> S3Res
     {
         return Err(acl::blocked("policies"));
     }
-    call.set_document(Document::Policy, Some(policy)).await?;
+    let generation = parsed_policy
+        .tenants()
+        .map(|tenant| call.api.namespaces.tenant_generation(tenant).0)
+        .max();
+    let generation = generation
+        .filter(|latest| *latest > 0)
+        .map(|latest| latest.to_string());
+    let documents = [
+        (bucket::POLICY.to_owned(), Some(policy)),
+        (bucket::POLICY_GENERATION.to_owned(), generation),
+    ];
+    call.set_documents(&bucket, documents.into()).await?;
     Ok(S3Response::new(T::default()))
 }
 

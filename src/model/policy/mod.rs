@@ -180,6 +180,25 @@ impl Requester<'_> {
             || self.is_allowed_by_acl(request.permission, bucket)
     }
 
+    /// Returns whether the request would also be allowed if the bucket policy did not name the
+    /// requester's tenant.
+    #[must_use]
+    pub fn is_allowed_unnamed(&self, request: &AccessRequest<'_>, bucket: &Bucket, policy: &Policy) -> bool {
+        if !self.is_outside_tenant(request) {
+            return true;
+        }
+        let unnamed = Requester {
+            principal: self.principal,
+            grant: None,
+            context: self.context,
+            now: self.now,
+            steps: self.steps.clone(),
+        };
+        let is_allowed = unnamed.is_allowed_on_bucket(request, bucket, Some(policy));
+        self.steps.set(unnamed.steps.get());
+        is_allowed
+    }
+
     /// Returns whether the session policy of temporary credentials allows the request. Unlike an
     /// access key policy, a session policy is a strict upper bound: a bucket policy or ACL cannot
     /// grant actions beyond it.
@@ -347,6 +366,17 @@ impl Policy {
     pub fn checks_new_object(&self) -> bool {
         let mut conditions = self.statements.iter().flat_map(|statement| &statement.conditions);
         conditions.any(Condition::checks_new_object)
+    }
+
+    /// Returns the tenants that the policy names as principals.
+    pub fn tenants(&self) -> impl Iterator<Item = Tenant> + '_ {
+        let principals = self
+            .statements
+            .iter()
+            .filter_map(|statement| statement.principals.as_ref());
+        principals
+            .flat_map(|principals| &principals.named)
+            .filter_map(|pattern| pattern.tenant)
     }
 
     /// Returns whether the policy is public, meaning that it allows at least one action for all

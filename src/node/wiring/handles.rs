@@ -197,12 +197,10 @@ impl Handles {
         };
         let access = match global {
             Some(global) => Arc::clone(&global.access),
-            None => Arc::new(AccessCatalog::load(
-                store,
-                parts.access,
-                started_at,
-                Arc::clone(&violations),
-            )?),
+            None => Arc::new(
+                AccessCatalog::load(store, parts.access, started_at, Arc::clone(&violations))?
+                    .with_tenants_of(Arc::clone(&namespaces)),
+            ),
         };
         let global_quotas = scope.name().zip(global.map(|global| &*global.quotas));
         let placements = match &parts.parent {

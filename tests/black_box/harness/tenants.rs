@@ -19,7 +19,7 @@ use crate::harness::{Cluster, DEADLINE, atoll, check, free_port, wait_until};
 #[derive(Clone)]
 pub(crate) struct Key {
     pub(crate) id: String,
-    secret: String,
+    pub(crate) secret: String,
 }
 
 /// Returns the current time in SigV4 format and the matching credential scope.

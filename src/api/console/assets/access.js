@@ -161,19 +161,24 @@ async function editQuota(namespace) {
   const limits = [
     ["quota_bytes", "Storage (GiB)", GIB],
     ["quota_records", "Keys", 1],
-    ...(namespace.endsWith("/") ? [["rate", "Requests per second", 1]] : []),
   ];
+  if (namespace.endsWith("/")) {
+    limits.push(
+      ["rate", "Requests per second", 1],
+      ["max_retention_days", "Longest Object Lock retention (days)", 1, "Cannot be enabled"],
+    );
+  }
   const current = (key, unit) =>
     stored[key] == null ? "" : String(+(stored[key] / unit).toFixed(9));
   dialog(
     `Limits of ${namespace}`,
-    limits.map(([key, label, unit]) =>
+    limits.map(([key, label, unit, placeholder = "Unlimited"]) =>
       field(key, label, {
         type: "number",
         min: 0,
         step: "any",
         value: current(key, unit),
-        placeholder: "Unlimited",
+        placeholder,
       }),
     ),
     (values) => {

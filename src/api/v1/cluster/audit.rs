@@ -1,6 +1,7 @@
 //! Endpoints that return this node's audit log and the last audit log line of every node.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -15,9 +16,12 @@ use crate::api::state::ClusterApi;
 use crate::api::{responses, routes};
 use crate::auth::audit::{AuditCursor, Line};
 use crate::auth::token;
+use crate::catalog::access::AccessCatalog;
+use crate::model::access::AccessKeyId;
 use crate::model::access::Grant;
 use crate::model::errors::RegionError;
 use crate::ports::blocking::BlockingWork;
+use crate::ports::clock::format_wall_time;
 
 /// Default number of entries in a page, which fills a few screens.
 const ENTRIES_DEFAULT: usize = 100;
@@ -76,12 +80,16 @@ pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let permit = timeout(api.settings.write_timeout, admission.acquire(Queue::Scans)).await;
     let permit = permit.map_err(|_| Queue::Scans.exhausted())?;
+    let access = Arc::clone(&api.security.access);
+    let dropped_at = tenant.map(|tenant| format_wall_time(api.namespaces.tenant_generation(tenant).wall()));
     let reading = BlockingWork::Threads.run(move || {
         // The scan continues if the client disconnects.
         let _permit = permit;
         log.read_page(before, limit, |line| {
             let is_denied = matches!(line.outcome.as_str(), "401" | "403");
-            (tenant.is_none() || line.call.tenant == tenant)
+            dropped_at
+                .as_deref()
+                .is_none_or(|at| line.call.tenant == tenant && !is_of_predecessor(&access, line, at))
                 && (is_denied || !hidden.contains(&line.call.action))
         })
     });
@@ -100,6 +108,13 @@ pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
         }),
     });
     responses::counted(response, &admission).await
+}
+
+/// Returns whether a line belongs to a tenant that was dropped at or before `dropped_at`. The access
+/// key takes precedence over the time, because a request can end after the drop.
+fn is_of_predecessor(access: &AccessCatalog, line: &Line, dropped_at: &str) -> bool {
+    let by_key = AccessKeyId::parse(&line.call.who).and_then(|id| access.is_dropped(id));
+    by_key.unwrap_or(line.time.as_str() <= dropped_at)
 }
 
 /// Omits the hash of the previous line, which may belong to another tenant. Tenants also receive no

@@ -144,6 +144,7 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
     let id = parse_id(api.scope.unqualify(http.params[0]))?;
     let _admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let view = api.erasures.get(id).await?;
+    let view = view.filter(|view| !api.erasures.is_of_predecessor(view, &http.caller.grant));
     match view.and_then(|view| Erasure::from_view(view, &http.caller.grant, &api.scope)) {
         Some(erasure) => Ok(responses::json(&erasure)),
         None => Err(Problem::not_found(format!(
@@ -159,8 +160,9 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult
         .query
         .limit(limits::ERASURES_LISTED_MAX, limits::ERASURES_LISTED_MAX)?;
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
-    let views = api.erasures.list(&http.caller.grant, after, limit).await?;
+    let mut views = api.erasures.list(&http.caller.grant, after, limit).await?;
     let next = views.get(limit - 1).map(|view| view.id.to_string());
+    views.retain(|view| !api.erasures.is_of_predecessor(view, &http.caller.grant));
     let visible = |view| Erasure::from_view(view, &http.caller.grant, &api.scope);
     let erasures = views.into_iter().filter_map(visible).collect();
     responses::counted(responses::json(&Erasures { erasures, next }), &admission).await

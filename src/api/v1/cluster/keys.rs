@@ -18,7 +18,7 @@ use crate::api::state::ClusterApi;
 use crate::api::v1::data;
 use crate::api::{path, responses};
 use crate::coordinator::access_keys::{AccessKeyView, ChangedAccessKey};
-use crate::model::access::{AccessKeyId, Grant, Role};
+use crate::model::access::{AccessKeyId, Grant, Principal, Role};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::limits;
@@ -224,6 +224,15 @@ pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResu
         .access_keys
         .create(admin, name.to_owned(), grant, limit)
         .await?;
+    // A request that was in flight during a drop must not obtain a key of the next generation.
+    if let Principal::Key(creator) = http.caller.principal
+        && api.security.access.is_revoked(creator)
+    {
+        Box::pin(api.access_keys.revoke(admin, created.id)).await?;
+        return Err(Problem::unauthenticated(format!(
+            "access key {creator} was revoked: use another key"
+        )));
+    }
     Ok(changed_key_response(api, StatusCode::CREATED, created))
 }
 

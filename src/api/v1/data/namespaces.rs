@@ -28,6 +28,7 @@ use crate::api::v1::data::placed::{self, Inventory};
 use crate::api::v1::data::request::start_session;
 use crate::api::v1::data::response::token_header;
 use crate::catalog::authorizer::PolicyBudget;
+use crate::catalog::retention_caps::RetentionCaps;
 use crate::model::binding::location_name;
 use crate::model::bucket::BucketChange;
 use crate::model::change::ConflictPolicy;
@@ -36,6 +37,8 @@ use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::merge::MergeHandler;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
+use crate::model::partition_set::PartitionScope;
+use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::policy::{AccessRequest, Permission};
 use crate::model::rate_limit::RateLimit;
 use crate::model::request::{Action, Query, Request};
@@ -55,7 +58,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Configures a namespace.\n\nOmitted settings are left unchanged, and null resets a \
          setting to its default. The configuration replicates to all regions.\n\n`acme/` \
          (`acme%2F` in paths) refers to the whole tenant `acme` and supports only quotas, `rate`, \
-         `burst` and `placements`. The tenant's own access keys can read these settings as `/` but cannot \
+         `burst`, `max_retention_days` and `placements`. \
+         The tenant's own access keys can read these settings as `/` but cannot \
          change them.",
         Handler::Namespaces("namespace.configure", |api, http| Box::pin(put(api, http))),
     )
@@ -123,6 +127,9 @@ struct NamespaceSettings {
     /// Maximum number of requests in a burst. Omitted if unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     burst: Option<u32>,
+    /// Longest Object Lock retention that a tenant may set. Omitted if it was never configured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_retention_days: Option<u32>,
     /// Whether the bucket can be searched. Omitted if the namespace is not a bucket.
     #[serde(skip_serializing_if = "Option::is_none")]
     search_index: Option<bool>,
@@ -220,6 +227,11 @@ struct NamespaceSettingsChange {
     /// Maximum number of requests in a burst. Defaults to `rate`, and is ignored without it.
     #[schema(value_type = Option<u32>)]
     burst: Option<NonZeroU32>,
+    /// Allows a tenant to use Object Lock, with retention periods of up to this many days. Zero or
+    /// null forbids new locks and legal holds. Existing locks are not affected.
+    #[schema(value_type = Option<u32>)]
+    #[serde(deserialize_with = "double_option")]
+    max_retention_days: Option<Option<u32>>,
     /// Enables or disables the search index of an existing bucket. The index is built or removed in
     /// the background. Null disables the index.
     #[schema(value_type = Option<bool>)]
@@ -268,6 +280,9 @@ impl NamespaceSettings {
             default_consistency: configuration.default_consistency,
             rate: configuration.limit.map(RateLimit::rate),
             burst: configuration.limit.map(RateLimit::burst),
+            max_retention_days: name
+                .as_tenant()
+                .and_then(|tenant| catalog.max_retention_days(tenant)),
             quota: QuotaUse::new(configuration.quota, usage),
         }
     }
@@ -365,7 +380,11 @@ async fn put(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let data_headers = parse_headers(api, http)?;
     let mut change: NamespaceSettingsChange = body::parse_object(http.body)?;
     let (placement, placements) = (change.placement.take(), change.placements.take());
+    let max_retention_days = change.max_retention_days;
     let request = change_request(api, http, &data_headers, change.try_into()?)?;
+    if let Some(days) = max_retention_days {
+        Box::pin(cap_retention(api, &request, days.unwrap_or(0))).await?;
+    }
     let location = Box::pin(placed::assign(api, &request, placement, placements)).await?;
     if location != api.executor.scope.name() {
         let result = api
@@ -382,6 +401,18 @@ async fn put(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
         return Ok(render(api, http, &data_headers, &request, result, &request.session).await?);
     }
     Ok(execute(api, http, &data_headers, &request).await)
+}
+
+/// Stores a tenant's Object Lock limit.
+async fn cap_retention(api: &DataApi, request: &Request, days: u32) -> Result<(), Problem> {
+    api.authorizer.authorize(request, &PolicyBudget::default())?;
+    let tenant = request.namespace.as_tenant().ok_or_else(|| {
+        Problem::invalid("a namespace cannot have max_retention_days: set it on a tenant, such as acme/")
+    })?;
+    let scope = PartitionScope::Partition(SYSTEM_PARTITION);
+    api.access_keys.replicas.catch_up_with_region(scope).await?;
+    let write = RetentionCaps::write(tenant, api.namespaces.tenant_generation(tenant), days);
+    Ok(api.access_keys.iam.write_all(vec![write]).await?)
 }
 
 async fn delete(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {

@@ -1,0 +1,141 @@
+//! A tenant inherits nothing from a dropped tenant of the same name, and cannot prevent its own drop.
+
+use std::time::{Duration, SystemTime};
+
+use serde_json::json;
+
+use crate::harness::tenants::{Key, Tenants, expect};
+
+/// Drops the tenant `victim`, and returns an admin key of its successor.
+async fn reuse_name(tenants: &Tenants) -> Key {
+    let node = tenants.cluster.us();
+    node.call("DELETE", "/v1/data/victim%2F", "").await.expect(204);
+    let created = node
+        .call("POST", "/v1/cluster/keys?name=new&role=admin&tenant=victim", "")
+        .await;
+    let created = created.expect(201).json();
+    Key {
+        id: created["id"].as_str().unwrap().to_owned(),
+        secret: created["secret"].as_str().unwrap().to_owned(),
+    }
+}
+
+/// hookdeck/outpost#125: a re-created tenant inherited the logs of its predecessor.
+#[tokio::test]
+async fn successor_sees_no_history() {
+    let tenants = Tenants::start(1, 1, "").await;
+    let http = tenants.http;
+    let old = tenants.victim.bearer();
+    expect(
+        201,
+        http,
+        "POST /v1/cluster/keys?name=canary&role=reader",
+        &old,
+        b"",
+    )
+    .await;
+    expect(
+        202,
+        http,
+        "POST /v1/cluster/erasures?namespace=users&key=canary",
+        &old,
+        b"",
+    )
+    .await;
+    let new = reuse_name(&tenants).await.bearer();
+    expect(
+        201,
+        http,
+        "POST /v1/cluster/keys?name=current&role=reader",
+        &new,
+        b"",
+    )
+    .await;
+    expect(
+        202,
+        http,
+        "POST /v1/cluster/erasures?namespace=users&key=current",
+        &new,
+        b"",
+    )
+    .await;
+    for name in ["audit/entries", "erasures", "keys"] {
+        let path = format!("/v1/cluster/{name}");
+        let text = expect(200, http, &format!("GET {path}"), &new, b"").await;
+        assert!(text.contains("current") && !text.contains("canary"), "{text}");
+        let all = tenants.cluster.us().call("GET", &path, "").await.text();
+        assert!(all.contains("canary"), "{all}");
+    }
+}
+
+#[tokio::test]
+async fn successor_needs_a_new_bucket_policy_grant() {
+    let tenants = Tenants::start(1, 1, "").await;
+    let grant = json!([{
+        "Effect": "Allow",
+        "Principal": {"AWS": "arn:aws:iam::victim:root"},
+        "Action": "s3:ListBucket",
+        "Resource": "arn:aws:s3:::attacker",
+    }]);
+    tenants.set_bucket_policy(grant.clone()).await;
+    expect(200, tenants.s3, &tenants.victim.presign("GET /attacker"), "", b"").await;
+    let list = reuse_name(&tenants).await.presign("GET /attacker");
+    expect(403, tenants.s3, &list, "", b"").await;
+    tenants.set_bucket_policy(grant).await;
+    expect(200, tenants.s3, &list, "", b"").await;
+}
+
+fn default_retention(days: u64) -> String {
+    format!(
+        "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+         <Mode>COMPLIANCE</Mode><Days>{days}</Days></DefaultRetention></Rule></ObjectLockConfiguration>"
+    )
+}
+
+fn retention(days: u64) -> String {
+    let until = humantime::format_rfc3339_seconds(SystemTime::now() + Duration::from_secs(days * 86_400));
+    format!("<Retention><Mode>COMPLIANCE</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>")
+}
+
+/// minio/minio#15371: an operator could not remove a bucket because of its retention.
+#[tokio::test]
+async fn operators_allow_and_cap_object_lock() {
+    let tenants = Tenants::start(1, 1, "").await;
+    let put = async |status: u16, path: &str, body: &str| {
+        let target = tenants.attacker.presign(&format!("PUT /attacker{path}"));
+        expect(status, tenants.s3, &target, "", body.as_bytes()).await;
+    };
+    let cap = async |days: u32| {
+        let body = json!({"max_retention_days": days}).to_string();
+        let response = tenants
+            .cluster
+            .us()
+            .call("PUT", "/v1/data/attacker%2F", body)
+            .await;
+        assert_eq!(response.expect(200).json()["max_retention_days"], days);
+    };
+    let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    put(200, "?versioning=", versioning).await;
+    put(403, "?object-lock=", &default_retention(1)).await;
+    cap(30).await;
+    let raised = br#"{"max_retention_days": 99}"#;
+    expect(
+        403,
+        tenants.http,
+        "PUT /v1/data/%2F",
+        &tenants.attacker.bearer(),
+        raised,
+    )
+    .await;
+    put(403, "?object-lock=", &default_retention(31)).await;
+    put(200, "?object-lock=", &default_retention(1)).await;
+    put(200, "/a", "x").await;
+    put(403, "/a?retention=", &retention(31)).await;
+    put(200, "/a?retention=", &retention(30)).await;
+    let hold = "<LegalHold><Status>ON</Status></LegalHold>";
+    put(200, "/a?legal-hold=", hold).await;
+    cap(0).await;
+    put(200, "/a?legal-hold=", &hold.replace("ON", "OFF")).await;
+    put(403, "/a?legal-hold=", hold).await;
+    put(403, "/b", "x").await;
+}

@@ -102,6 +102,15 @@ impl KnownKey {
     }
 }
 
+/// The number and size of one owner's access keys.
+#[derive(Debug, Default)]
+pub struct KeyTotals {
+    /// Includes revoked keys.
+    pub all: usize,
+    pub active: usize,
+    pub bytes: usize,
+}
+
 /// A client that presented an access key.
 #[derive(Debug)]
 pub struct KeyHolder {
@@ -427,12 +436,19 @@ impl AccessCatalog {
         listed.collect()
     }
 
-    /// Returns the number of keys that `admin` may manage and the total number of unrevoked keys.
-    pub fn count_keys(&self, admin: &Grant) -> (usize, usize) {
+    /// Sums the keys of a tenant since its last drop, or the keys without a tenant.
+    pub fn key_totals(&self, tenant: Option<Tenant>) -> KeyTotals {
+        let mut totals = KeyTotals::default();
         let keys = self.keys.read();
-        let governed = keys.values().filter(|known| self.is_managed_by(known, admin));
-        let active = keys.values().filter(|known| !known.key.is_revoked);
-        (governed.count(), active.count())
+        for known in keys
+            .values()
+            .filter(|known| known.key.grant.tenant == tenant && !self.predates_drop(known))
+        {
+            totals.all += 1;
+            totals.active += usize::from(!known.key.is_revoked);
+            totals.bytes += known.key.size_bytes();
+        }
+        totals
     }
 }
 

@@ -66,6 +66,8 @@ struct RegionUsage {
 pub struct UsageTable {
     partitions: Vec<Mutex<NamespaceUsage>>,
     region: RwLock<RegionUsage>,
+    /// Mean size of an object's search index entries, by stored bucket name. Locked last.
+    index_rates: RwLock<BTreeMap<Namespace, u64>>,
 }
 
 impl UsageTable {
@@ -73,6 +75,7 @@ impl UsageTable {
         Self {
             partitions: count.ids().map(|_| Mutex::default()).collect(),
             region: RwLock::default(),
+            index_rates: RwLock::default(),
         }
     }
 
@@ -120,7 +123,11 @@ impl UsageTable {
     /// Returns the usage over all local partitions. Unlike [`Self::sum_over`], this reads
     /// precomputed totals.
     pub fn local_totals(&self) -> NamespaceUsage {
-        self.region.read().local.usage.clone()
+        let region = self.region.read();
+        let rows = &region.local.usage;
+        rows.keys()
+            .map(|name| (name.clone(), self.with_indexes(rows, name)))
+            .collect()
     }
 
     /// Sums the storage usage of the given local partitions. If `only` is set, the result includes
@@ -137,8 +144,8 @@ impl UsageTable {
                 Some(only) => by_namespace.range::<Namespace, _>(only..=only),
                 None => by_namespace.range::<Namespace, _>(..),
             };
-            for (namespace, usage) in found {
-                *sums.entry(namespace.clone()).or_default() += *usage;
+            for (namespace, _) in found {
+                *sums.entry(namespace.clone()).or_default() += self.with_indexes(&by_namespace, namespace);
             }
         }
         sums
@@ -148,8 +155,33 @@ impl UsageTable {
     /// node does not hold all partitions.
     pub fn in_region(&self, namespace: &Namespace) -> Usage {
         let region = self.region.read();
-        let sums = region.gathered.as_ref().unwrap_or(&region.local);
-        sums.get(namespace)
+        match &region.gathered {
+            // Each node has included the indexes in its report.
+            Some(gathered) => gathered.get(namespace),
+            None => self.with_indexes(&region.local.usage, namespace),
+        }
+    }
+
+    /// Sets the overhead that each object of a bucket is charged for the bucket's search index.
+    pub fn set_index_rates(&self, rates: BTreeMap<Namespace, u64>) {
+        *self.index_rates.write() = rates;
+    }
+
+    /// Returns the usage of a namespace or tenant in `rows`, plus the size of its search indexes.
+    fn with_indexes(&self, rows: &NamespaceUsage, holder: &Namespace) -> Usage {
+        let mut usage = rows.get(holder).copied().unwrap_or_default();
+        let rates = self.index_rates.read();
+        for (bucket, rate) in rates.range::<Namespace, _>(holder..) {
+            let is_charged = bucket == holder || (holder.is_whole_tenant() && holder.covers(bucket));
+            if !is_charged {
+                break;
+            }
+            let objects = rows.get(bucket).map_or(0, |found| found.records);
+            usage.footprint = usage
+                .footprint
+                .saturating_add(u128::from(objects) * u128::from(*rate));
+        }
+        usage
     }
 
     /// Returns whether a write to `namespace` would exceed the tenant's limit on the number of

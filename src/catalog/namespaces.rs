@@ -32,7 +32,7 @@ use crate::model::record::{RecordId, Version};
 use crate::model::request::{Action, Operation, Request, Transaction};
 use crate::model::results::{BucketSummary, NamespaceSummary};
 use crate::model::rows::RegisterRow;
-use crate::model::usage::Quota;
+use crate::model::usage::{Quota, allowance};
 use crate::model::vector::{Dot, VersionVector};
 use crate::ports::store::Store;
 use crate::storage::partition::ReadError;
@@ -443,12 +443,23 @@ impl NamespaceCatalog {
         self.configured.read().contains_key(namespace)
     }
 
+    /// Returns the size limit that applies separately to the settings, the access keys and the KMS
+    /// keys of the whole tenant `tenant`.
+    pub fn metadata_bytes_max(&self, tenant: &Namespace) -> usize {
+        let quota = self.read(tenant, |config| config.quota.bytes);
+        let allowed = quota.and_then(|bytes| usize::try_from(allowance(bytes)).ok());
+        allowed
+            .unwrap_or(usize::MAX)
+            .min(limits::TENANT_SETTINGS_BYTES_MAX)
+    }
+
     /// Returns whether the configuration `proposed` fits within the tenant's size limit for
     /// settings. The limit exists because every node keeps all settings in memory.
     pub fn fits_settings_limit(&self, namespace: &Namespace, proposed: &NamespaceConfiguration) -> bool {
         let Some(tenant) = namespace.whole_tenant() else {
             return true;
         };
+        let bytes_max = self.metadata_bytes_max(&tenant);
         let configured = self.configured.read();
         let size = |entry: &CatalogEntry| entry.configuration.size_bytes();
         let before = configured.get(namespace).map_or(0, size);
@@ -457,7 +468,7 @@ impl NamespaceCatalog {
         let total: usize = tenant_entries.map(|(_, entry)| size(entry)).sum();
         let after = proposed.size_bytes();
         // A change that does not increase the size is always allowed. The limit is inclusive.
-        after <= before || total - before + after <= limits::TENANT_SETTINGS_BYTES_MAX
+        after <= before || total - before + after <= bytes_max
     }
 
     /// Returns the key prefix of the merge handlers in a tenant's current generation.

@@ -10,8 +10,9 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::model::chunk::ChunkOwner;
 use crate::model::generations::Generations;
 use crate::model::ids::{Namespace, PartitionCount};
+use crate::model::limits;
 use crate::model::placement::PlacementName;
-use crate::model::usage::{ChunkBudget, NamespaceUsage, Quota, QuotaExceeded, Usage};
+use crate::model::usage::{ChunkBudget, Growth, NamespaceUsage, Quota, QuotaExceeded, Usage};
 
 /// The usage tables of a node's engines, by placement.
 type EngineTables = BTreeMap<Option<PlacementName>, Weak<UsageTable>>;
@@ -92,6 +93,28 @@ impl Quotas {
         exhausted
             .chain(over_limit.map(|_| QuotaExceeded::Namespaces))
             .collect()
+    }
+
+    /// Returns whether the byte quotas leave room for the largest search index that the existing
+    /// objects of `bucket` can have.
+    pub fn has_room_for_index(&self, bucket: &Namespace) -> bool {
+        // An object's document is no larger than its postings.
+        let object_bytes = 2 * limits::SEARCH_POSTINGS_BYTES_MAX as u64;
+        let index = Growth {
+            footprint: i128::from(self.in_region(bucket).records.saturating_mul(object_bytes)),
+            ..Growth::default()
+        };
+        self.namespaces
+            .byte_quotas(bucket)
+            .into_iter()
+            .all(|(holder, bytes)| {
+                let quota = Quota {
+                    records: None,
+                    bytes: Some(bytes),
+                };
+                let exceeded = QuotaExceeded::new(&holder, self.in_region(&holder).after(index), quota);
+                exceeded.is_none_or(|exceeded| !exceeded.forbids(index))
+            })
     }
 
     /// Returns the disk space limits for an owner's chunks on this node, or `None` if the owner has

@@ -18,7 +18,7 @@ use crate::health::conditions::Conditions;
 use crate::model::access::{AccessKey, AccessKeyId, Grant, KeySecret, LimitLocked, Role};
 use crate::model::errors::RegionError;
 use crate::model::health::{Condition, Severity, Subject};
-use crate::model::ids::{RegionId, Tenant};
+use crate::model::ids::{Namespace, RegionId, Tenant};
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -161,8 +161,8 @@ impl AccessKeys {
         limit: Option<RateLimit>,
     ) -> Result<ChangedAccessKey, RegionError> {
         let auth_key = self.auth_key()?;
-        let (managed, active) = self.access.count_keys(admin);
-        check_key_limits(admin, managed, active)?;
+        let totals = self.access.key_totals(grant.tenant);
+        check_key_limits(admin, totals.all, totals.active)?;
         let (id, secret) = (new_key_id(), new_secret());
         let first = KeySecret {
             until: None,
@@ -177,6 +177,7 @@ impl AccessKeys {
             revision: 0,
             secrets: vec![first],
         };
+        self.check_growth(admin, key.size_bytes())?;
         self.write(id, &key, &RegisterRow::default()).await?;
         Ok(self.key_change_result(id, &key, Some(secret)))
     }
@@ -205,9 +206,31 @@ impl AccessKeys {
         change: impl FnOnce(&mut AccessKey) -> Result<(), LimitLocked>,
     ) -> Result<ChangedAccessKey, RegionError> {
         let (mut key, row) = self.read_active(admin, id).await?;
+        let before = key.size_bytes();
         change(&mut key).map_err(|error| RegionError::NotAllowed(error.to_string()))?;
+        self.check_growth(admin, key.size_bytes().saturating_sub(before))?;
         self.write(id, &key, &row).await?;
         Ok(self.key_change_result(id, &key, None))
+    }
+
+    /// Checks that the keys of `admin`'s tenant may grow by `bytes`. Cluster admins are exempt.
+    fn check_growth(&self, admin: &Grant, bytes: usize) -> Result<(), RegionError> {
+        let Some(tenant) = admin.tenant.filter(|_| bytes > 0) else {
+            return Ok(());
+        };
+        let bytes_max = self
+            .authorizer
+            .namespaces
+            .metadata_bytes_max(&Namespace::for_tenant(tenant));
+        let after = self.access.key_totals(Some(tenant)).bytes + bytes;
+        if after > bytes_max {
+            return Err(RegionError::Conflict(format!(
+                "the tenant's access keys and their policies would take {after} of {bytes_max} bytes, so \
+                 nothing was changed: shorten policies, revoke keys that have policies, or have a \
+                 cluster admin make this change"
+            )));
+        }
+        Ok(())
     }
 
     /// Revokes a key permanently. Idempotent.
@@ -353,8 +376,8 @@ impl AccessKeys {
     }
 }
 
-/// Checks that `admin` may create another key. `managed` counts the keys that the admin manages,
-/// and `active` counts all unrevoked keys in the cluster.
+/// Checks that `admin` may create another key. `managed` counts the keys of the new key's owner, and
+/// `active` counts the unrevoked keys among them. The keys of other tenants never count.
 fn check_key_limits(admin: &Grant, managed: usize, active: usize) -> Result<(), RegionError> {
     let is_tenant_admin = admin.tenant.is_some();
     // Both checks use `>=` because the counts exclude the new key.
@@ -365,13 +388,7 @@ fn check_key_limits(admin: &Grant, managed: usize, active: usize) -> Result<(), 
             limits::TENANT_KEYS_MAX
         )));
     }
-    // The last quarter is reserved, so that a few tenants cannot prevent cluster admins from
-    // creating keys.
-    let max_keys = match is_tenant_admin {
-        true => limits::ACCESS_KEYS_MAX / 4 * 3,
-        false => limits::ACCESS_KEYS_MAX,
-    };
-    if active >= max_keys {
+    if active >= limits::ACCESS_KEYS_MAX {
         return Err(RegionError::Conflict(format!(
             "the limit on access keys has been reached ({active} active): revoke some keys first"
         )));
@@ -384,16 +401,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tenants_cannot_exhaust_cluster_key_limit() {
+    fn cluster_admins_have_a_higher_key_limit() {
         let cluster = Grant::for_role(Role::Admin);
         let acme = Grant {
             tenant: Some("acme".parse().unwrap()),
             ..Grant::for_role(Role::Admin)
         };
         for (admin, managed, active, may_create) in [
-            (&acme, 999, 7499, true),
+            (&acme, 999, 999, true),
             (&acme, 1000, 1000, false),
-            (&acme, 1, 7500, false),
+            (&acme, 1000, 1, false),
             (&cluster, 20_000, 9999, true),
             (&cluster, 20_000, 10_000, false),
         ] {

@@ -200,11 +200,14 @@ impl KmsKeys {
             if let Some(key) = keys.iter().find(|key| key.name == name && key.secret.is_some()) {
                 return Ok(key.clone());
             }
-            if keys.len() >= limits::KMS_KEYS_MAX {
+            let bytes_max = tenant.map_or(usize::MAX, |tenant| {
+                self.namespaces.metadata_bytes_max(&Namespace::for_tenant(tenant))
+            });
+            let keys_max = limits::KMS_KEYS_MAX.min(bytes_max / limits::KEY_RECORD_BYTES);
+            if keys.len() >= keys_max {
                 return Err(RegionError::Conflict(format!(
-                    "KMS key {name} was not created, because a tenant is limited to {} keys, including \
-                     destroyed keys: use an existing key",
-                    limits::KMS_KEYS_MAX
+                    "KMS key {name} was not created, because the tenant is limited to {keys_max} keys, \
+                     including destroyed keys: use an existing key"
                 )));
             }
             let id = KmsKeyId::new(self.clock.now(), u64::from_le_bytes(auth::random()));

@@ -8,6 +8,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::catalog::merge_handlers;
 use crate::catalog::namespaces::{self, NamespaceCatalog};
+use crate::catalog::quotas::Quotas;
 use crate::coordinator::bindings::Bindings;
 use crate::coordinator::buckets::Buckets;
 use crate::coordinator::confirmations::Confirmations;
@@ -48,6 +49,7 @@ pub(super) enum Configured {
 pub(crate) struct Settings {
     pub(crate) identity: NodeIdentity,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) quotas: Arc<Quotas>,
     pub(crate) regions: Arc<Regions>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) settings_store: Arc<SettingsStore>,
@@ -512,6 +514,14 @@ impl Settings {
                 "the tenant has reached its size limit for namespace and bucket settings: reuse \
                  existing namespaces, remove bucket configuration documents, or have a cluster \
                  admin make this change"
+                    .to_owned(),
+            ));
+        }
+        let enables_index = current.search_index() == Some(false) && proposed.search_index() == Some(true);
+        if is_tenant && enables_index && !self.quotas.has_room_for_index(namespace) {
+            return Err(RegionError::QuotaExceeded(
+                "the search index was not enabled, because indexing the existing objects could exceed \
+                 the quota: delete objects, or have a cluster admin raise the quota or enable the index"
                     .to_owned(),
             ));
         }

@@ -17,6 +17,7 @@ mod replicas;
 mod retention;
 mod scrubber;
 mod search_index;
+mod search_usage;
 mod verify;
 pub mod watch;
 
@@ -27,4 +28,5 @@ pub(crate) use replicas::ReplicaFinder;
 pub(crate) use retention::Retention;
 pub(crate) use scrubber::Scrubber;
 pub(crate) use search_index::SearchIndexer;
+pub(crate) use search_usage::SearchMeter;
 pub(crate) use verify::Verifier;

@@ -265,7 +265,7 @@ fn quota_message(is_tenant_quota: bool, usage: Usage, quota: Quota) -> String {
     let overhead = overhead_max
         .filter(|max| overhead >= *max)
         .map_or_else(String::new, |max| {
-            format!(", and {overhead} of {max} bytes for tombstones, delete markers and metadata")
+            format!(", and {overhead} of {max} bytes for tombstones, delete markers, metadata and indexes")
         });
     // Clients cannot delete tombstones.
     let alternative = if usage.has_data() {

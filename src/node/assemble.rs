@@ -216,7 +216,7 @@ impl Assembly {
         wiring::replication::resyncer(&handles, &partitions, ports.start_empty).start(&subtrees.maintenance);
         wiring::maintenance::start_health_watch(&handles, hooks.lag, &subtrees.health);
         wiring::maintenance::start_purge(&handles, cluster, &partitions, &subtrees.maintenance);
-        wiring::maintenance::search_indexer(&handles, &partitions).start(&subtrees.maintenance);
+        wiring::maintenance::start_search(&handles, &partitions, &subtrees.maintenance);
         reclaim::start(handles.database.clone(), &subtrees.maintenance);
         let interval = cluster.storage.scrub_interval;
         wiring::maintenance::scrubber(&handles, &partitions, raft.clone(), interval)

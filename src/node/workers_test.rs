@@ -89,6 +89,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("maintenance/resync", Worker, false, Nothing),
     ("maintenance/purge", Worker, false, Nothing),
     ("maintenance/search-index", Worker, false, Nothing),
+    ("maintenance/search-usage", Worker, false, Nothing),
     ("maintenance/reclaim", Worker, false, Nothing),
     ("maintenance/scrubber", Worker, false, Nothing),
     ("objects/pull", Worker, false, Nothing),

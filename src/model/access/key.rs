@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::access::Grant;
 use crate::model::hlc::WallTime;
+use crate::model::limits;
 use crate::model::policy::Policy;
 use crate::model::rate_limit::RateLimit;
 
@@ -101,6 +102,17 @@ impl AccessKey {
             same.is_some()
         });
         self
+    }
+
+    /// Returns the approximate memory that the key uses on each node.
+    #[must_use]
+    pub fn size_bytes(&self) -> usize {
+        let names = self.grant.namespaces.iter().flatten();
+        let names: usize = names
+            .map(|name| name.as_str().len() + 2 * size_of_val(name))
+            .sum();
+        let policies: usize = self.grant.policies.iter().map(|policy| policy.text().len()).sum();
+        limits::KEY_RECORD_BYTES + names + policies * limits::POLICY_MEMORY_FACTOR
     }
 
     /// Returns whether this version may replace `current`. Neither a revocation nor a later

@@ -8,8 +8,10 @@ pub const LOGIN_SECONDS: u64 = 12 * 60 * 60;
 /// Maximum time to wait for an unknown access key, which may just have been created in another
 /// region. This covers worldwide replication latency and also slows down key guessing.
 pub const UNKNOWN_KEY_WAIT_MS_MAX: u64 = 1_000;
-/// Maximum number of unrevoked access keys. Every node holds all keys in memory, at a few hundred
-/// bytes each.
+/// Approximate size of an access key or KMS key, excluding policies and namespace names.
+pub const KEY_RECORD_BYTES: usize = 1024;
+/// Maximum number of unrevoked access keys that cluster admins may create for one tenant, or
+/// without a tenant. Every node holds all keys in memory.
 pub const ACCESS_KEYS_MAX: usize = 10_000;
 /// Maximum number of access keys that a tenant's admins may create. Keeps one tenant from
 /// exhausting a node's memory. Revoked keys count too, because they stay in memory.
@@ -56,9 +58,9 @@ pub const ACCESS_KEY_NAMESPACES_MAX: usize = 64;
 /// Maximum size of an access key policy or bucket policy, matching the AWS bucket policy limit.
 /// Each node holds all policies in memory.
 pub const POLICY_BYTES_MAX: usize = 20 * 1024;
-/// Approximate worst-case memory of a parsed policy per byte of its text. Each two-byte entry of a
-/// list such as `[1,1,1]` becomes a pattern with its own allocation.
-pub const POLICY_MEMORY_FACTOR: usize = 32;
+/// Approximate worst-case resident memory of a policy per byte of its text. The worst case is a
+/// policy that consists of many short conditions.
+pub const POLICY_MEMORY_FACTOR: usize = 8;
 /// Maximum length of a request value, such as a header, that a policy condition evaluates. Fits any
 /// object key or copy source. Conditions fail closed on longer values, because the cost of matching
 /// can reach the pattern length times the value length.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::limits;
 use crate::model::network::IpNetwork;
-use crate::model::policy::pattern::{Pattern, lower_case};
+use crate::model::policy::pattern::{Patterns, lower_case};
 use crate::model::policy::{Permission, PolicyInput};
 use crate::model::sse;
 
@@ -168,16 +168,16 @@ enum Comparison {
     /// present.
     Missing(bool),
     Text {
-        patterns: Vec<Pattern>,
+        patterns: Patterns,
         ignores_case: bool,
     },
     Numeric {
-        numbers: Vec<f64>,
+        numbers: Box<[f64]>,
         is_time: bool,
         is_met: fn(Ordering) -> bool,
     },
     /// Matches addresses in any of these networks.
-    Network(Vec<IpNetwork>),
+    Network(Box<[IpNetwork]>),
 }
 
 impl Condition {
@@ -251,7 +251,7 @@ impl Condition {
             }),
             // A pattern with wildcards or variables could match every user.
             Comparison::Text { patterns, .. } => {
-                self.key == ConditionKey::Username && patterns.iter().all(Pattern::is_literal)
+                self.key == ConditionKey::Username && patterns.iter().all(|pattern| pattern.is_literal())
             }
             Comparison::Missing(_) | Comparison::Numeric { .. } => false,
         };
@@ -290,11 +290,14 @@ impl Comparison {
     /// Builds the comparison for an operator. Returns `None` if the operator is unknown.
     fn parse(operator: &str, values: &[String]) -> Result<Option<Self>, String> {
         let texts = |has_wildcards: bool, ignores_case: bool| -> Result<Option<Self>, String> {
-            let patterns = values.iter().map(|value| match ignores_case {
-                true => Pattern::new(lower_case(value.chars()).collect(), has_wildcards),
-                false => Pattern::new(value.clone(), has_wildcards),
+            let patterns = values.iter().map(|value| {
+                if ignores_case {
+                    lower_case(value.chars()).collect::<String>()
+                } else {
+                    value.clone()
+                }
             });
-            let patterns = patterns.collect::<Result<_, _>>()?;
+            let patterns = Patterns::new(patterns, has_wildcards)?;
             Ok(Some(Self::Text {
                 patterns,
                 ignores_case,

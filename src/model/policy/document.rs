@@ -13,7 +13,7 @@ use crate::model::access::AccessKeyId;
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::limits;
 use crate::model::policy::condition::Condition;
-use crate::model::policy::pattern::Pattern;
+use crate::model::policy::pattern::Patterns;
 use crate::model::policy::permission::PermissionSet;
 use crate::model::policy::{Decision, LOG_SERVICE, Policy, PrincipalPattern, Principals, Statement};
 
@@ -147,10 +147,9 @@ fn parse_statement(document: &RawValue, bucket: Option<&Namespace>) -> Result<St
     let (actions, is_excluded) = one_of("Action", document.action, document.not_action)?;
     let permissions = PermissionSet::from_names(&actions.0)?;
     let (resources, excludes_resources) = one_of("Resource", document.resource, document.not_resource)?;
-    let resources = resources.0.into_iter().map(|name| {
-        check_resource(&name, bucket)?;
-        Pattern::new(name, true)
-    });
+    for name in &resources.0 {
+        check_resource(name, bucket)?;
+    }
     let mut conditions = Vec::new();
     for (operator, compared) in &document.condition.0 {
         for (key, values) in &compared.0 {
@@ -165,9 +164,9 @@ fn parse_statement(document: &RawValue, bucket: Option<&Namespace>) -> Result<St
         } else {
             permissions
         },
-        resources: resources.collect::<Result<_, _>>()?,
+        resources: Patterns::new(resources.0, true)?,
         excludes_resources,
-        conditions,
+        conditions: conditions.into(),
     })
 }
 
@@ -184,7 +183,7 @@ fn one_of<T>(name: &str, named: Option<T>, excluded: Option<T>) -> Result<(T, bo
 fn parse_principals(document: &RawValue, is_excluded: bool) -> Result<Principals, String> {
     let invalid =
         |reason: &str| format!("Principal must be \"*\" or {{\"AWS\": …}} with access keys: {reason}");
-    let (names, services) = match document.get() {
+    let (mut names, services) = match document.get() {
         "\"*\"" => (vec!["*".to_owned()], Vec::new()),
         text => {
             let listed: NamedPrincipals = parse_object(text).map_err(|error| invalid(&error))?;
@@ -195,6 +194,9 @@ fn parse_principals(document: &RawValue, is_excluded: bool) -> Result<Principals
     if names.is_empty() && services.is_empty() {
         return Err(invalid("missing field `AWS`"));
     }
+    // A repeated `*` would take 16 times the size of its text.
+    names.sort_unstable();
+    names.dedup();
     let named = names.iter().map(|name| {
         parse_principal(name).ok_or_else(|| {
             format!(

@@ -28,7 +28,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, Tenant};
 
 use condition::Condition;
-use pattern::Pattern;
+use pattern::Patterns;
 use permission::PermissionSet;
 
 pub use acl::{Acl, AclRight, Grantee};
@@ -50,15 +50,15 @@ struct Statement {
     /// `None` in an access key policy, which applies to the key's holder.
     principals: Option<Principals>,
     permissions: PermissionSet,
-    resources: Vec<Pattern>,
+    resources: Patterns,
     /// Whether the statement applies to all resources except those listed (`NotResource`).
     excludes_resources: bool,
-    conditions: Vec<Condition>,
+    conditions: Box<[Condition]>,
 }
 
 #[derive(Debug)]
 struct Principals {
-    named: Vec<PrincipalPattern>,
+    named: Box<[PrincipalPattern]>,
     /// Whether [`LOG_SERVICE`] is listed.
     has_log_service: bool,
     /// Whether the statement applies to all principals except those listed (`NotPrincipal`).
@@ -337,9 +337,9 @@ impl Policy {
             effect: Decision::Deny,
             principals: None,
             permissions: PermissionSet::ALL,
-            resources: Vec::new(),
+            resources: Patterns::default(),
             excludes_resources: true,
-            conditions: Vec::new(),
+            conditions: Box::default(),
         };
         Self {
             text: "".into(),

@@ -9,9 +9,45 @@ const USERNAME: &str = "${aws:username}";
 
 /// A string pattern with optional wildcard support.
 #[derive(Debug, Clone)]
-pub(super) struct Pattern {
-    text: String,
+pub(super) struct Pattern<'t> {
+    text: &'t str,
     has_wildcards: bool,
+}
+
+/// A list of patterns in one allocation, which is about as large as the list's JSON text.
+#[derive(Debug, Default)]
+pub(super) struct Patterns {
+    /// Each pattern follows one character whose code point is the pattern's length in bytes.
+    packed: Box<str>,
+    has_wildcards: bool,
+}
+
+impl Patterns {
+    /// Packs `texts`, each of which must be valid for [`Pattern::new`].
+    pub(super) fn new(texts: impl IntoIterator<Item = String>, has_wildcards: bool) -> Result<Self, String> {
+        let mut packed = String::new();
+        for text in texts {
+            Pattern::new(&text, has_wildcards)?;
+            let length = u32::try_from(text.len()).ok().and_then(char::from_u32);
+            packed.push(length.ok_or_else(|| "a pattern is too long: shorten it".to_owned())?);
+            packed.push_str(&text);
+        }
+        Ok(Self {
+            packed: packed.as_str().into(),
+            has_wildcards,
+        })
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = Pattern<'_>> {
+        let has_wildcards = self.has_wildcards;
+        let mut rest = self.packed.chars();
+        iter::from_fn(move || {
+            let length = rest.next()? as usize;
+            let (text, suffix) = rest.as_str().split_at(length);
+            rest = suffix.chars();
+            Some(Pattern { text, has_wildcards })
+        })
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -21,12 +57,12 @@ enum Token {
     Any,
 }
 
-impl Pattern {
+impl<'t> Pattern<'t> {
     /// Creates a pattern. If `has_wildcards` is `false`, `*` and `?` are literal characters.
     ///
     /// # Errors
     /// Fails on an unknown variable, which could never match.
-    pub(super) fn new(text: String, has_wildcards: bool) -> Result<Self, String> {
+    pub(super) fn new(text: &'t str, has_wildcards: bool) -> Result<Self, String> {
         for rest in text.split("${").skip(1) {
             let variable = rest.split_once('}').map(|(variable, _)| variable);
             if !matches!(variable, Some("aws:username" | "*" | "?" | "$")) {
@@ -41,7 +77,7 @@ impl Pattern {
 
     /// Returns whether the pattern matches exactly one string, regardless of the requester.
     pub(super) fn is_literal(&self) -> bool {
-        let mut tokens = self.tokens(&self.text);
+        let mut tokens = self.tokens(self.text);
         !self.text.contains(USERNAME) && tokens.all(|token| matches!(token, Token::Literal(_)))
     }
 
@@ -55,13 +91,13 @@ impl Pattern {
         steps: &Cell<u32>,
     ) -> bool {
         if !self.text.contains(USERNAME) {
-            return is_match(self.tokens(&self.text), text, steps);
+            return is_match(self.tokens(self.text), text, steps);
         }
         let expanded = username.map(|name| self.text.replace(USERNAME, name));
         expanded.is_some_and(|expanded| is_match(self.tokens(&expanded), text, steps))
     }
 
-    fn tokens<'a>(&self, mut rest: &'a str) -> impl Iterator<Item = Token> + Clone + use<'a> {
+    fn tokens<'a>(&self, mut rest: &'a str) -> impl Iterator<Item = Token> + Clone + use<'a, 't> {
         let has_wildcards = self.has_wildcards;
         iter::from_fn(move || {
             // An escape such as `${*}` is a literal character.
@@ -129,8 +165,16 @@ mod tests {
     use crate::model::limits;
 
     fn matches(pattern: &str, text: &str) -> bool {
-        let pattern = Pattern::new(pattern.to_owned(), true).unwrap();
+        let pattern = Pattern::new(pattern, true).unwrap();
         pattern.matches(text.chars(), Some("ada"), &Cell::new(limits::POLICY_STEPS_MAX))
+    }
+
+    #[test]
+    fn packed_list_returns_its_patterns() {
+        let longest = "é".repeat(limits::POLICY_BYTES_MAX);
+        let texts = ["", "\0", longest.as_str(), "a*", ""];
+        let patterns = Patterns::new(texts.map(str::to_owned), true).unwrap();
+        assert!(patterns.iter().map(|pattern| pattern.text).eq(texts));
     }
 
     #[test]
@@ -164,7 +208,7 @@ mod tests {
 
     #[test]
     fn star_is_literal_when_wildcards_are_disabled() {
-        let pattern = Pattern::new("a*?".to_owned(), false).unwrap();
+        let pattern = Pattern::new("a*?", false).unwrap();
         let matches = |text: &str| pattern.matches(text.chars(), None, &Cell::new(100));
         assert!(matches("a*?") && !matches("abc") && pattern.is_literal());
     }
@@ -178,7 +222,7 @@ mod tests {
             ("a?", false),
             ("${aws:username}", false),
         ] {
-            let pattern = Pattern::new(text.to_owned(), true).unwrap();
+            let pattern = Pattern::new(text, true).unwrap();
             assert_eq!(pattern.is_literal(), expected, "{text}");
         }
     }
@@ -186,9 +230,9 @@ mod tests {
     #[test]
     fn rejects_unknown_variables_and_requires_username_to_match() {
         for bad in ["${aws:userid}", "${", "a${aws:username", "${aws:username, 'x'}"] {
-            assert!(Pattern::new(bad.to_owned(), true).is_err(), "{bad}");
+            assert!(Pattern::new(bad, true).is_err(), "{bad}");
         }
-        let pattern = Pattern::new("home/${aws:username}*".to_owned(), true).unwrap();
+        let pattern = Pattern::new("home/${aws:username}*", true).unwrap();
         assert!(!pattern.matches("home/".chars(), None, &Cell::new(100)));
     }
 

@@ -104,7 +104,8 @@ impl PermissionSet {
     pub(super) fn from_names(names: &[String]) -> Result<Self, String> {
         let mut bits = 0;
         for name in names {
-            let pattern = Pattern::new(lower_case(name.chars()).collect(), true)?;
+            let lowercase: String = lower_case(name.chars()).collect();
+            let pattern = Pattern::new(&lowercase, true)?;
             // Action names are short, so no step budget is needed.
             let steps = Cell::new(u32::MAX);
             let is_match = |action: &str| pattern.matches(lower_case(action.chars()), None, &steps);

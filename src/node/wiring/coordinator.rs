@@ -213,7 +213,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         regions, settings_store, confirmations, elections);
     let handler_store = Arc::clone(&node.global().database.store);
     let settings = component!(Settings:
-        node.{identity, namespaces},
+        node.{identity, quotas, namespaces},
         regions, replicas, settings_store, confirmations, buckets, handovers, elections, handler_store, bindings);
     let rollback_survey = component!(RollbackSurvey:
         node.{identity, peers, partitions, local_replica}, raft, writer);

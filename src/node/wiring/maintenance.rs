@@ -9,7 +9,8 @@ use crate::config::{ClusterConfig, StorageOptions};
 use crate::maintenance::holds::Holds;
 use crate::maintenance::watch::{self, LagObserver};
 use crate::maintenance::{
-    Comparer, ConflictLogTrimmer, Purger, ReplicaFinder, Retention, Scrubber, SearchIndexer, Verifier,
+    Comparer, ConflictLogTrimmer, Purger, ReplicaFinder, Retention, Scrubber, SearchIndexer, SearchMeter,
+    Verifier,
 };
 use crate::node::wiring::handles::Handles;
 use crate::node::wiring::replication::row_fetcher;
@@ -74,13 +75,23 @@ pub(crate) fn start_purge(
     purger.start(cluster.storage.purge_interval, supervisor);
 }
 
-pub(crate) fn search_indexer(node: &Handles, handles: &Arc<[PartitionHandle]>) -> SearchIndexer {
-    SearchIndexer {
+pub(crate) fn start_search(node: &Handles, handles: &Arc<[PartitionHandle]>, supervisor: &Supervisor) {
+    let meter = SearchMeter {
+        database: node.database.clone(),
+        namespaces: Arc::clone(&node.namespaces),
+        quotas: Arc::clone(&node.quotas),
+        groups: Arc::clone(&node.groups),
+        partitions: Arc::clone(&node.partitions),
+        measurements: parking_lot::Mutex::default(),
+    };
+    let indexer = SearchIndexer {
         namespaces: Arc::clone(&node.namespaces),
         groups: Arc::clone(&node.groups),
         partitions: Arc::clone(&node.partitions),
         handles: Arc::clone(handles),
-    }
+    };
+    indexer.start(supervisor);
+    meter.start(supervisor);
 }
 
 pub(crate) fn start_health_watch(node: &Handles, lag: Arc<dyn LagObserver>, supervisor: &Supervisor) {

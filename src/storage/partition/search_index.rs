@@ -115,7 +115,7 @@ impl SearchIndex<'_> {
         now: WallTime,
     ) -> Result<IndexState, ReadError> {
         let (range, mut objects) = (RowKey::objects_range(self.0.partition, bucket), BTreeSet::new());
-        let rest = self.step(Family::Rows, range, from, |key| {
+        let rest = self.step(Family::Rows, range, from, |key, _| {
             objects.insert(RowKey::decode(key)?.row.record);
             Ok(())
         })?;
@@ -138,8 +138,26 @@ impl SearchIndex<'_> {
         from: &[u8],
     ) -> Result<Option<Vec<u8>>, ReadError> {
         let range = search::document_range(self.0.partition, bucket);
-        self.step(Family::Search, range, from, |key| {
+        self.step(Family::Search, range, from, |key, _| {
             self.put(writes, &search::decode_document_key(key)?, &Terms::new())
+        })
+    }
+
+    /// Reports the size of the entries of each of a bucket's next objects, starting at `from`.
+    /// Returns the key at which to continue, if any.
+    pub fn measure(
+        &self,
+        bucket: &Namespace,
+        from: &[u8],
+        mut report: impl FnMut(usize),
+    ) -> Result<Option<Vec<u8>>, ReadError> {
+        let range = search::document_range(self.0.partition, Some(bucket));
+        self.step(Family::Search, range, from, |key, value| {
+            let terms = search::decode_document(value).unwrap_or_default();
+            // Each posting repeats the bucket and the object key.
+            let postings: usize = terms.iter().map(|term| key.len() + term.len()).sum();
+            report(key.len() + value.len() + postings);
+            Ok(())
         })
     }
 
@@ -149,7 +167,7 @@ impl SearchIndex<'_> {
         family: Family,
         mut range: KeyRange,
         from: &[u8],
-        mut visit: impl FnMut(&[u8]) -> Result<(), ReadError>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), ReadError>,
     ) -> Result<Option<Vec<u8>>, ReadError> {
         range.from = range.from.max(from.to_vec());
         let (mut keys, mut bytes, mut rest) = (0, 0, None);
@@ -159,7 +177,7 @@ impl SearchIndex<'_> {
                 return Ok(ControlFlow::Break(()));
             }
             (keys, bytes) = (keys + 1, bytes + value.len());
-            visit(key).map(ControlFlow::Continue)
+            visit(key, value).map(ControlFlow::Continue)
         })?;
         Ok(rest)
     }

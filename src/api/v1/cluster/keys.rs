@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use tokio::sync::MutexGuard;
 use utoipa::ToSchema;
 
 use crate::api::body::{self, double_option};
@@ -216,10 +217,7 @@ pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResu
     }
     grant.policies = parse_policy(http.body)?.flatten().into_iter().collect();
     let limit = parse_rate_limit(http.query)?;
-    let _creation_guard = match http.caller.usage.as_ref().and_then(|usage| usage.tenant()) {
-        Some(tenant) => Some(tenant.key_creation.lock().await),
-        None => None,
-    };
+    let _guard = lock_tenant_keys(http).await;
     let created = api
         .access_keys
         .create(admin, name.to_owned(), grant, limit)
@@ -234,6 +232,12 @@ pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResu
         )));
     }
     Ok(changed_key_response(api, StatusCode::CREATED, created))
+}
+
+/// Keeps a tenant's concurrent requests from all passing the checks of its key limits.
+async fn lock_tenant_keys<'a>(http: &'a HttpRequest<'_>) -> Option<MutexGuard<'a, ()>> {
+    let tenant = http.caller.usage.as_ref()?.tenant()?;
+    Some(tenant.key_creation.lock().await)
 }
 
 /// Returns the tenant that a request applies to, or `None` for the cluster level.
@@ -308,7 +312,9 @@ pub(super) async fn set_policy(api: &ClusterApi, http: &HttpRequest<'_>) -> Http
              permissions of its role",
         )
     })?;
-    let (admin, id) = (&http.caller.grant, id(http)?);
+    let admin = &http.caller.grant;
+    let id = id(http)?;
+    let _guard = lock_tenant_keys(http).await;
     let update = api.access_keys.update(admin, id, |key| {
         key.set_policy(policy);
         Ok(())

@@ -164,8 +164,8 @@ struct QuotaUse {
     /// Number of stored bytes. Omitted whenever `used_records` is.
     #[serde(skip_serializing_if = "Option::is_none")]
     used_bytes: Option<u64>,
-    /// Bytes of tombstones, delete markers, metadata and fixed per-row charges. Present only with
-    /// `quota_bytes`, which also limits them.
+    /// Bytes of tombstones, delete markers, metadata, search indexes and fixed per-row charges.
+    /// Present only with `quota_bytes`, which also limits them.
     #[serde(skip_serializing_if = "Option::is_none")]
     overhead_bytes: Option<u64>,
 }

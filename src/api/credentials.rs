@@ -111,7 +111,7 @@ impl From<OidcError> for Problem {
                 Self::unauthenticated(detail)
             }
             OidcError::NoRule { .. } => Self::new(Code::Forbidden, detail),
-            OidcError::Unavailable(_) => Self::unavailable(detail),
+            OidcError::Unavailable(_) | OidcError::Busy(_) => Self::unavailable(detail),
         }
     }
 }

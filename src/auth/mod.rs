@@ -116,7 +116,7 @@ impl Version {
             token_key: signing("atoll signs tokens of temporary keys"),
             temporary_secret_key: signing("atoll derives secrets of temporary keys"),
             ticket_key: signing("atoll encrypts tickets"),
-            cursor_key: envelope::Secret::new(derive("atoll seals cursors").as_ref().to_vec()),
+            cursor_key: envelope::Secret::new(derive("atoll seals cursors").to_vec()),
         }
     }
 }

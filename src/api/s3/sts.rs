@@ -39,6 +39,8 @@ const XMLNS: &str = "https://sts.amazonaws.com/doc/2011-06-15/";
 const IGNORED: [&str; 3] = ["Version", "RoleArn", "ExternalId"];
 const ASSUME_ROLE: &str = "AssumeRole";
 const WEB_IDENTITY: &str = "AssumeRoleWithWebIdentity";
+/// Maximum number of parameters, which are parsed before authentication. Clients send about ten.
+const PARAMETERS_MAX: usize = 128;
 
 type Parameters = BTreeMap<String, String>;
 
@@ -120,7 +122,9 @@ async fn web_identity_key(
             }
             OidcError::Expired => ("ExpiredTokenException", StatusCode::UNAUTHORIZED),
             OidcError::NoRule { .. } => ("AccessDenied", StatusCode::FORBIDDEN),
-            OidcError::Unavailable(_) => ("IDPCommunicationError", StatusCode::SERVICE_UNAVAILABLE),
+            OidcError::Unavailable(_) | OidcError::Busy(_) => {
+                ("IDPCommunicationError", StatusCode::SERVICE_UNAVAILABLE)
+            }
         };
         errors::custom_error(code, status, cause.to_string())
     })?;
@@ -254,6 +258,11 @@ fn requested_key(call: &Call, parent: Option<Parent>, mut parameters: Parameters
 fn parameters(query: &str, body: &[u8]) -> S3Result<Parameters> {
     let mut parameters = BTreeMap::new();
     for (name, value) in form_urlencoded::parse(query.as_bytes()).chain(form_urlencoded::parse(body)) {
+        if parameters.len() == PARAMETERS_MAX {
+            return Err(invalid(format!(
+                "the request has more than {PARAMETERS_MAX} parameters: send fewer"
+            )));
+        }
         if parameters.insert(name.to_string(), value.into_owned()).is_some() {
             return Err(invalid(format!(
                 "the parameter {name:?} appears twice: send it once"

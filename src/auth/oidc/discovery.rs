@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 use crate::auth::http::{self, BoxError};
@@ -47,12 +47,10 @@ pub(super) struct FetchError {
     source: BoxError,
 }
 
-#[derive(Debug, Default)]
-struct Fetches {
-    /// Start time of the last fetch, which may have been canceled.
-    started: Option<Instant>,
-    /// Start time and result of the last completed fetch.
-    completed: Option<(Instant, Result<(), Arc<FetchError>>)>,
+#[derive(Debug)]
+struct Fetch {
+    started: Instant,
+    result: Result<(), Arc<FetchError>>,
 }
 
 #[derive(Debug)]
@@ -60,7 +58,7 @@ pub(super) struct Discovery {
     config: Arc<OidcConfig>,
     file: PathBuf,
     cached: RwLock<Option<Arc<Metadata>>>,
-    fetches: Mutex<Fetches>,
+    last_fetch: Arc<Mutex<Option<Fetch>>>,
     is_failing: AtomicBool,
 }
 
@@ -73,7 +71,7 @@ impl Discovery {
             config,
             file,
             cached: RwLock::new(saved.map(Arc::new)),
-            fetches: Mutex::default(),
+            last_fetch: Arc::default(),
             is_failing: AtomicBool::new(false),
         }
     }
@@ -88,23 +86,41 @@ impl Discovery {
 
     /// Waits for a fetch that starts after this call. Concurrent callers share one fetch. A failure
     /// leaves the cache unchanged.
-    pub(super) async fn refresh(&self) -> Result<(), Arc<FetchError>> {
+    pub(super) async fn refresh(self: &Arc<Self>) -> Result<(), Arc<FetchError>> {
         let requested = Instant::now();
-        let mut fetches = self.fetches.lock().await;
-        if let Some((started, result)) = &fetches.completed
+        let last_fetch = Arc::clone(&self.last_fetch).lock_owned().await;
+        if let Some(Fetch { started, result }) = &*last_fetch
             && *started > requested
         {
             return result.clone();
         }
-        if let Some(started) = fetches.started {
-            sleep_until(started + FETCH_INTERVAL_MIN).await;
+        // A separate task completes the fetch. Otherwise clients could cancel every fetch by
+        // disconnecting, and a withdrawn key would remain valid.
+        let task = tokio::spawn(Arc::clone(self).fetch_after(last_fetch));
+        let provider = self.config.name;
+        task.await.map_err(|error| {
+            Arc::new(FetchError {
+                provider,
+                source: error.into(),
+            })
+        })?
+    }
+
+    async fn fetch_after(
+        self: Arc<Self>,
+        mut last_fetch: OwnedMutexGuard<Option<Fetch>>,
+    ) -> Result<(), Arc<FetchError>> {
+        if let Some(last) = &*last_fetch {
+            sleep_until(last.started + FETCH_INTERVAL_MIN).await;
         }
         let (started, provider) = (Instant::now(), self.config.name);
-        fetches.started = Some(started);
         let result = Box::pin(self.fetch()).await;
         let result = result.map_err(|source| Arc::new(FetchError { provider, source }));
         self.is_failing.store(result.is_err(), Ordering::Relaxed);
-        fetches.completed = Some((started, result.clone()));
+        *last_fetch = Some(Fetch {
+            started,
+            result: result.clone(),
+        });
         result
     }
 

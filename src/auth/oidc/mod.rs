@@ -6,6 +6,7 @@
 mod discovery;
 mod jwt;
 mod provider;
+mod signatures;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::auth::oidc::jwt::Jwt;
+use crate::auth::oidc::provider::{Source, VerifiedToken};
 use crate::auth::session::{Parent, Session};
 use crate::config::oidc::{ClaimRule, OidcConfig};
 use crate::model::access::{Grant, Role, UserPrincipal};
@@ -28,6 +30,8 @@ pub use provider::{CodeFlow, Provider, Refresh, SignedIn, code_challenge};
 /// accepted.
 const KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 const KEY_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
+/// Maximum length of a token from a client. A token with 200 groups takes about 12 KiB.
+const TOKEN_BYTES_MAX: usize = 64 * 1024;
 
 /// The reason a token or a sign-in was rejected. Messages never contain a token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -48,6 +52,8 @@ pub enum OidcError {
          key, or check the node's log"
     )]
     Unavailable(ProviderName),
+    #[error("too many requests are waiting for the keys of identity provider {0}: retry in a second")]
+    Busy(ProviderName),
 }
 
 /// The identity providers that a node trusts.
@@ -127,13 +133,16 @@ impl Providers {
     }
 
     async fn verify(&self, token: &str, now: WallTime) -> Result<Session, OidcError> {
+        if token.len() > TOKEN_BYTES_MAX {
+            return Err(OidcError::Invalid("is longer than 64 KiB"));
+        }
         let jwt = Jwt::parse(token)?;
         let provider = self
             .providers
             .iter()
-            .find(|provider| jwt.claims["iss"] == provider.config.issuer);
+            .find(|provider| jwt.claimed_issuer() == provider.config.issuer);
         let provider = provider.ok_or(OidcError::Invalid("is from an unknown issuer"))?;
-        let (user, until) = provider.verify(&jwt, &provider.config.audiences, now).await?;
+        let VerifiedToken { user, until, .. } = provider.verify(&jwt, Source::Client, now).await?;
         Ok(Session {
             parent: Parent::User(Box::new(user)),
             until,

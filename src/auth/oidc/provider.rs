@@ -11,6 +11,8 @@ use hyper::http::response::Parts;
 use hyper::{Method, Request, header};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::Semaphore;
 use url::Url;
 
 use crate::auth::http::{self, BoxError};
@@ -29,6 +31,25 @@ use crate::ports::error_chain;
 const SUBJECT_BYTES_MAX: usize = 255;
 /// Age at which a session is refreshed. Shorter than the idle timeouts of common providers.
 const REFRESH_AFTER: Duration = Duration::from_secs(300);
+/// Maximum number of anonymous requests that wait for a fetch. Each holds a connection, a request
+/// head and a token.
+const WAITING_CLIENTS_MAX: usize = 256;
+
+/// The sender of a token or request.
+#[derive(Clone, Copy)]
+pub(super) enum Source {
+    /// A client that has not been authenticated.
+    Client,
+    /// The provider's token endpoint.
+    Provider,
+}
+
+/// The contents of a valid token.
+pub(super) struct VerifiedToken {
+    pub(super) user: User,
+    pub(super) until: WallTime,
+    pub(super) claims: Value,
+}
 
 /// The secrets of one authorization request.
 #[derive(Serialize, Deserialize)]
@@ -77,38 +98,46 @@ pub fn code_challenge(verifier: &str) -> String {
 #[derive(Debug)]
 pub struct Provider {
     pub config: Arc<OidcConfig>,
-    pub(super) discovery: Discovery,
+    pub(super) discovery: Arc<Discovery>,
+    waiting_clients: Semaphore,
 }
 
 impl Provider {
     pub(super) fn new(config: &OidcConfig, data: &Path) -> Self {
         let config = Arc::new(config.clone());
         Self {
-            discovery: Discovery::load(Arc::clone(&config), data),
+            discovery: Arc::new(Discovery::load(Arc::clone(&config), data)),
+            waiting_clients: Semaphore::new(WAITING_CLIENTS_MAX),
             config,
         }
     }
 
-    /// Verifies a token whose issuer has been checked. Returns the user and the expiry time.
+    /// Verifies a token and maps its claims to a user.
     pub(super) async fn verify(
         &self,
         jwt: &Jwt<'_>,
-        audiences: &[String],
+        source: Source,
         now: WallTime,
-    ) -> Result<(User, WallTime), OidcError> {
-        let (config, claims) = (&*self.config, &jwt.claims);
+    ) -> Result<VerifiedToken, OidcError> {
+        let config = &*self.config;
         if !config.algorithms.contains(&jwt.algorithm) {
             return Err(OidcError::Invalid("uses an algorithm that is not allowed"));
         }
-        let until = jwt.check_claims(audiences, now)?;
-        let is_signed = self
+        let until = jwt.check_period(now)?;
+        let mut signer = self
             .discovery
             .cached()
-            .is_some_and(|cached| jwt.is_signed_by(&cached.keys));
-        // The provider may have rotated its keys, possibly without changing the key ID.
-        if !is_signed && !jwt.is_signed_by(&self.latest_metadata().await?.keys) {
-            return Err(OidcError::Invalid("has an invalid signature"));
+            .and_then(|cached| jwt.signer(&cached.keys));
+        if signer.is_none() {
+            // The provider may have rotated its keys, possibly without changing the key ID.
+            signer = jwt.signer(&self.latest_metadata(source).await?.keys);
         }
+        let signer = signer.ok_or(OidcError::Invalid("has an invalid signature"))?;
+        let audiences = match source {
+            Source::Client => config.audiences.as_slice(),
+            Source::Provider => config.client_id.as_slice(),
+        };
+        let claims = jwt.decode(&signer, &config.issuer, audiences)?;
         let text = |name: &str| claims[name].as_str().filter(|text| !text.is_empty());
         let subject = text("sub").filter(|subject| subject.len() <= SUBJECT_BYTES_MAX);
         let subject = subject.ok_or(OidcError::Invalid("has no valid subject"))?;
@@ -117,28 +146,33 @@ impl Provider {
             .find_map(text)
             .unwrap_or(subject);
         let (provider, subject) = (config.name, subject.to_owned());
-        let Some(rule) = config.rules.iter().find(|rule| rule.matches(claims)) else {
+        let Some(rule) = config.rules.iter().find(|rule| rule.matches(&claims)) else {
             return Err(OidcError::NoRule { provider, subject });
         };
         let principal = UserPrincipal {
             id: UserId::new(&config.issuer, &subject),
             rule: rule.id,
-            has_mfa: config.has_mfa(claims),
+            has_mfa: config.has_mfa(&claims),
         };
         let name = name[..name.floor_char_boundary(SUBJECT_BYTES_MAX)].to_owned();
-        Ok((
-            User {
-                principal,
-                provider,
-                subject,
-                name,
-            },
-            until,
-        ))
+        let user = User {
+            principal,
+            provider,
+            subject,
+            name,
+        };
+        Ok(VerifiedToken { user, until, claims })
     }
 
     /// Fetches the metadata, or returns the cached copy if the fetch fails.
-    async fn latest_metadata(&self) -> Result<Arc<Metadata>, OidcError> {
+    async fn latest_metadata(&self, source: Source) -> Result<Arc<Metadata>, OidcError> {
+        let _permit = match source {
+            Source::Client => {
+                let permit = self.waiting_clients.try_acquire();
+                Some(permit.map_err(|_| OidcError::Busy(self.config.name))?)
+            }
+            Source::Provider => None,
+        };
         // The worker reports failures. Logging here would let any client flood the log.
         let _ = self.discovery.refresh().await;
         self.discovery
@@ -149,7 +183,7 @@ impl Provider {
     async fn metadata(&self) -> Result<Arc<Metadata>, OidcError> {
         match self.discovery.cached() {
             Some(cached) => Ok(cached),
-            None => self.latest_metadata().await,
+            None => self.latest_metadata(Source::Client).await,
         }
     }
 
@@ -195,10 +229,10 @@ impl Provider {
         ];
         let tokens = self.request_tokens(&form).await?;
         let jwt = Jwt::parse(tokens.id_token.as_deref().unwrap_or_default())?;
-        if jwt.claims["nonce"] != flow.nonce {
+        let VerifiedToken { user, claims, .. } = self.verify_id_token(&jwt, now).await?;
+        if claims["nonce"] != flow.nonce {
             return Err(OidcError::Invalid("belongs to another sign-in"));
         }
-        let user = self.verify_id_token(&jwt, now).await?;
         Ok(self.signed_in(user, tokens.refresh_token, now, now))
     }
 
@@ -221,26 +255,24 @@ impl Provider {
             return is_recent.then_some(signed_in).ok_or(OidcError::Expired);
         };
         let jwt = Jwt::parse(&id_token)?;
-        let mut user = self.verify_id_token(&jwt, now).await?;
+        let VerifiedToken { mut user, claims, .. } = self.verify_id_token(&jwt, now).await?;
         if user.subject != old.user.subject {
             return Err(OidcError::Invalid("belongs to another user"));
         }
         // A refresh is not a new authentication, and some providers omit these claims.
-        if jwt.claims["amr"].is_null() && jwt.claims["acr"].is_null() {
+        if claims["amr"].is_null() && claims["acr"].is_null() {
             user.principal.has_mfa = old.user.principal.has_mfa;
         }
         Ok(self.signed_in(user, token, now, now))
     }
 
-    async fn verify_id_token(&self, jwt: &Jwt<'_>, now: WallTime) -> Result<User, OidcError> {
-        let is_other_client = jwt
-            .claims
-            .get("azp")
-            .is_some_and(|party| party != self.client_id());
-        if jwt.claims["iss"] != self.config.issuer || is_other_client {
-            return Err(OidcError::Invalid("is from another issuer or for another client"));
+    async fn verify_id_token(&self, jwt: &Jwt<'_>, now: WallTime) -> Result<VerifiedToken, OidcError> {
+        let token = self.verify(jwt, Source::Provider, now).await?;
+        let party = token.claims.get("azp");
+        if party.is_some_and(|party| party != self.client_id()) {
+            return Err(OidcError::Invalid("is for another client"));
         }
-        Ok(self.verify(jwt, self.config.client_id.as_slice(), now).await?.0)
+        Ok(token)
     }
 
     fn signed_in(&self, user: User, token: Option<String>, verified_at: WallTime, now: WallTime) -> SignedIn {

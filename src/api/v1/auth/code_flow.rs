@@ -28,6 +28,8 @@ const CONSOLE_PATH: &str = "/console/";
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Maximum length of `return_to`, which must fit in a cookie.
 const RETURN_PATH_BYTES_MAX: usize = 2048;
+/// Maximum length of a PKCE challenge (RFC 7636).
+const CHALLENGE_BYTES_MAX: usize = 128;
 
 /// The recipient of a sign-in's result.
 #[derive(Clone, Serialize, Deserialize)]
@@ -41,7 +43,9 @@ impl Destination {
     /// page, so the endpoint is not an open redirector.
     fn requested(request: &AuthRequest<'_>) -> Self {
         let port = request.parameter("port").and_then(|port| port.parse().ok());
-        if let Some((port, challenge)) = port.zip(request.parameter("code_challenge")) {
+        let challenge = request.parameter("code_challenge");
+        let challenge = challenge.filter(|challenge| challenge.len() <= CHALLENGE_BYTES_MAX);
+        if let Some((port, challenge)) = port.zip(challenge) {
             return Self::Loopback { port, challenge };
         }
         let path = request.parameter("return_to").filter(|path| {
@@ -97,10 +101,36 @@ impl Ticket for Approved {
 }
 
 #[derive(Serialize, Deserialize, ToSchema)]
-#[serde(tag = "grant_type", rename_all = "snake_case")]
+#[serde(tag = "grant_type", rename_all = "snake_case", try_from = "TokenFields")]
 pub(crate) enum TokenRequest {
     AuthorizationCode { code: String, code_verifier: String },
     RefreshToken { refresh_token: String },
+}
+
+/// The fields of a [`TokenRequest`]. Serde would buffer a tagged enum's unknown fields as a tree.
+#[derive(Deserialize)]
+pub(crate) struct TokenFields {
+    grant_type: String,
+    code: Option<String>,
+    code_verifier: Option<String>,
+    refresh_token: Option<String>,
+}
+
+impl TryFrom<TokenFields> for TokenRequest {
+    type Error = &'static str;
+
+    fn try_from(fields: TokenFields) -> Result<Self, Self::Error> {
+        match fields.grant_type.as_str() {
+            "authorization_code" => Ok(Self::AuthorizationCode {
+                code: fields.code.ok_or("missing field `code`")?,
+                code_verifier: fields.code_verifier.ok_or("missing field `code_verifier`")?,
+            }),
+            "refresh_token" => Ok(Self::RefreshToken {
+                refresh_token: fields.refresh_token.ok_or("missing field `refresh_token`")?,
+            }),
+            _ => Err("`grant_type` must be `authorization_code` or `refresh_token`"),
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize, ToSchema)]

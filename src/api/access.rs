@@ -229,7 +229,7 @@ pub(super) fn reauthenticate(
     let (access, now) = (&security.access, security.clock.now());
     let (_, secret) = authorization.and_then(bearer).unwrap_or_default();
     let grant = match (caller.principal, &caller.session) {
-        (Principal::Key(_), _) if !security.authorizer.can_validate_keys() => {
+        (Principal::Key(_) | Principal::User(_), _) if !security.authorizer.can_validate_keys() => {
             return Err(Problem::unavailable(
                 "this node can no longer verify access keys: try another region",
             ));

@@ -76,6 +76,15 @@ impl Withheld {
     }
 }
 
+/// Removes all keys from a logged request. An entry does not identify its placement, because bucket
+/// names can be global and namespaces can be bound again.
+pub(crate) fn withhold_keys(call: &mut Call) {
+    // The parameters of these actions describe access keys and contain no record keys.
+    if !call.action.starts_with("key.") {
+        Withheld::Keys.redact(call);
+    }
+}
+
 /// A request that is recorded in the audit log.
 pub(crate) struct AuditedRequest {
     log: Arc<AuditLog>,

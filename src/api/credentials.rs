@@ -4,6 +4,7 @@
 //! (`session.TICKET`), or a JWT from an identity provider.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::{HeaderMap, header};
 
@@ -13,9 +14,12 @@ use crate::api::state::Security;
 use crate::api::{cookies, headers};
 use crate::auth::AuthKey;
 use crate::auth::oidc::OidcError;
-use crate::auth::session::{Parent, Session, Ticket as _};
+use crate::auth::session::{Origin, Parent, Session, Ticket as _};
 use crate::catalog::access::KeyHolder;
 use crate::model::access::{AccessKeyId, Grant, Principal, Role};
+use crate::model::feature_level::FeatureLevel;
+use crate::model::hlc::WallTime;
+use crate::model::limits;
 use crate::model::rate_limit::RateLimit;
 use crate::ports::clock::Clock as _;
 
@@ -69,8 +73,8 @@ impl Verified {
         }
     }
 
-    /// Returns a session's current permissions, or `None` if the session has expired or its parent
-    /// is no longer valid.
+    /// Returns a session's current permissions, or `None` if the session has expired or was revoked,
+    /// or its parent is no longer valid.
     pub(super) fn session(security: &Security, session: &Arc<Session>) -> Option<Self> {
         let (access, now) = (&security.access, security.clock.now());
         let (grant, limit) = match &session.parent {
@@ -83,6 +87,20 @@ impl Verified {
             Parent::Operator => (Grant::for_role(Role::Admin), None),
             Parent::User(user) => (access.rules.providers.grant_of(user.principal)?, None),
         };
+        // A claim mapping rule outlives its tenant, whose name may have been reused.
+        if let Some(tenant) = grant.tenant
+            && session.user().is_some()
+            && session.origin.at != WallTime::default()
+            && session.origin.at < security.authorizer.namespaces.tenant_generation(tenant).wall()
+        {
+            return None;
+        }
+        if access
+            .revocations
+            .contains(grant.tenant, session.parent.owner(), session.origin)
+        {
+            return None;
+        }
         let principal = session.parent.principal();
         let caller = Caller {
             principal,
@@ -180,6 +198,7 @@ async fn verify_session_token(
         let until = checked.map_err(|error| Problem::unauthenticated(error.to_string()))?;
         Session {
             parent: Parent::Operator,
+            origin: Origin::of_token(name, until.minus(Duration::from_secs(limits::LOGIN_SECONDS))),
             until,
         }
     };
@@ -192,9 +211,23 @@ pub(super) async fn resume(security: &Security, session: Session) -> Result<Veri
     let lookup = || Verified::session(security, &session);
     let verified = match session.parent.principal() {
         Principal::Key(id) => find_key(security, id, lookup).await?,
+        Principal::User(_) if !security.authorizer.can_validate_keys() => {
+            return Err(Problem::unavailable(
+                "this node cannot determine whether the session was revoked: try another region",
+            ));
+        }
         _ => lookup(),
     };
     verified.ok_or_else(session_expired)
+}
+
+/// Returns the origin to put in new credentials, which is the default until all nodes can read it.
+pub(super) fn issuable(security: &Security, origin: Origin) -> Origin {
+    if security.residency.scope.global_peers.levels.active() >= FeatureLevel::V3 {
+        origin
+    } else {
+        Origin::default()
+    }
 }
 
 pub(super) fn session_expired() -> Problem {

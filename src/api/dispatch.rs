@@ -206,6 +206,7 @@ async fn run(
         params: route.params,
         namespace: namespace.as_ref(),
         headers: &parts.headers,
+        relayed_from: parts.extensions.get::<relay::RelayedBy>().map(|by| by.0.region),
         level: routed.level,
         trace: routed.trace,
         caller: &caller,

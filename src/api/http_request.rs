@@ -12,7 +12,7 @@ use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::state::DataApi;
 use crate::catalog::authorizer::PolicyBudget;
-use crate::model::ids::Namespace;
+use crate::model::ids::{Namespace, RegionId};
 use crate::model::policy::RequestContext;
 use crate::model::request::{Action, Request};
 use crate::model::session::Consistency;
@@ -35,6 +35,8 @@ pub(crate) struct HttpRequest<'a> {
     /// The namespace in the path, if any, resolved for the caller's tenant.
     pub(crate) namespace: Option<&'a Namespace>,
     pub(crate) headers: &'a HeaderMap,
+    /// The region of the node that relayed the request, if any.
+    pub(crate) relayed_from: Option<RegionId>,
     /// The consistency level, once resolved. Used as a metric label.
     pub(crate) level: &'a OnceLock<Consistency>,
     /// The request's span, if it is traced.

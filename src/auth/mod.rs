@@ -15,6 +15,7 @@ pub(crate) mod http;
 mod key_file;
 pub mod oidc;
 pub mod relay;
+pub mod revocation;
 pub mod session;
 pub(crate) mod sigv4;
 pub mod temporary;

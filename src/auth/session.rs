@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::AuthKey;
 use crate::crypto::{self, SingleUseKey};
-use crate::model::access::{AccessKeyId, Principal, UserPrincipal};
+use crate::model::access::{AccessKeyId, Principal, SessionOwner, UserPrincipal};
 use crate::model::hlc::WallTime;
 use crate::model::ids::ProviderName;
 use crate::wire::codec;
@@ -45,6 +45,14 @@ impl Parent {
         Self::Key { id, secret_hash }
     }
 
+    pub fn owner(&self) -> SessionOwner {
+        match self {
+            Self::Key { id, .. } => SessionOwner::Key(*id),
+            Self::Operator => SessionOwner::Operator,
+            Self::User(user) => SessionOwner::User(user.principal.id),
+        }
+    }
+
     pub fn principal(&self) -> Principal {
         match self {
             Self::Key { id, .. } => Principal::Key(*id),
@@ -54,12 +62,81 @@ impl Parent {
     }
 }
 
+/// The sign-in from which credentials derive. Revoking any of its IDs revokes the credentials.
+/// Credentials issued before feature level 3 have the default value.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "SessionOrigin")]
+pub struct Origin {
+    /// Time of the sign-in.
+    pub at: WallTime,
+    /// ID of the JWT or operator login that was exchanged for the session, or else of the session.
+    token: u64,
+    pub session: u64,
+    /// ID of the temporary credentials in use, which is derived from their token.
+    #[serde(skip)]
+    pub credentials: Option<u64>,
+}
+
+impl Origin {
+    /// Starts a new session.
+    pub fn new(at: WallTime) -> Self {
+        Self::of_token(&crate::auth::new_secret(), at)
+    }
+
+    /// Identifies a token that no node issued. `text` must exclude the signature, which can have
+    /// several valid encodings.
+    pub fn of_token(text: &str, at: WallTime) -> Self {
+        let mut bytes = [0; 8];
+        bytes.copy_from_slice(&blake3::hash(text.as_bytes()).as_bytes()[..8]);
+        let token = u64::from_le_bytes(bytes);
+        Self {
+            at,
+            token,
+            session: token,
+            credentials: None,
+        }
+    }
+
+    /// Starts a session that ends with this token, but can also be revoked separately.
+    #[must_use]
+    pub fn exchanged(self) -> Self {
+        Self {
+            token: self.token,
+            ..Self::new(self.at)
+        }
+    }
+
+    pub fn ids(self) -> [u64; 3] {
+        [self.token, self.session, self.credentials.unwrap_or(self.session)]
+    }
+
+    /// Appends the origin to encoded credentials. Omits the default, so that 1.0 can read them.
+    pub fn append_to(self, mut bytes: Vec<u8>) -> Vec<u8> {
+        if self != Self::default() {
+            codec::encode_into(&self, &mut bytes);
+        }
+        bytes
+    }
+
+    /// Decodes the output of [`Self::append_to`].
+    pub(super) fn split<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Self)> {
+        let (value, used) = codec::decode_prefix("credentials", bytes).ok()?;
+        if used == bytes.len() {
+            return Some((value, Self::default()));
+        }
+        Some((value, codec::decode("an origin", &bytes[used..]).ok()?))
+    }
+}
+
 /// A time-limited proof of identity. Each request uses the parent's current permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     pub parent: Parent,
     /// Expiry time (exclusive).
     pub until: WallTime,
+    /// Encoded separately, by [`Origin::append_to`].
+    #[serde(skip)]
+    pub origin: Origin,
 }
 
 impl Session {
@@ -73,6 +150,15 @@ impl Session {
 
 impl Ticket for Session {
     const PURPOSE: &'static str = "session";
+
+    fn to_bytes(&self) -> Vec<u8> {
+        self.origin.append_to(codec::encode(self))
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let (ticket, origin) = Origin::split::<Self>(bytes)?;
+        Some(Self { origin, ..ticket })
+    }
 }
 
 /// State that a client stores but can neither read nor modify. Every node can decrypt it.
@@ -80,12 +166,22 @@ pub trait Ticket: Serialize + DeserializeOwned {
     /// A unique label that prevents one type of ticket from being accepted as another.
     const PURPOSE: &'static str;
 
+    /// Returns the plaintext.
+    fn to_bytes(&self) -> Vec<u8> {
+        codec::encode(self)
+    }
+
+    /// Parses the plaintext.
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        codec::decode("a ticket", bytes).ok()
+    }
+
     /// Returns the ticket as URL-safe text. Uses the oldest version of `auth.key`, because some
     /// nodes may not have loaded the newer versions yet.
     fn seal(&self, auth_key: &AuthKey) -> String {
         let secret = &auth_key.oldest().ticket_key;
         let (key, salt) = SingleUseKey::generate(|salt: &[u8; SALT_BYTES]| crypto::derive(secret, salt));
-        let mut bytes = codec::encode(self);
+        let mut bytes = self.to_bytes();
         key.seal(Self::PURPOSE.as_bytes(), &mut bytes);
         URL_SAFE_NO_PAD.encode([salt.as_slice(), bytes.as_slice()].concat())
     }
@@ -97,7 +193,7 @@ pub trait Ticket: Serialize + DeserializeOwned {
         auth_key.versions().find_map(|version| {
             let key = crypto::derive(&version.ticket_key, salt);
             let plaintext = crypto::open_single_use(&key, Self::PURPOSE.as_bytes(), ciphertext)?;
-            codec::decode("a ticket", &plaintext).ok()
+            Self::from_bytes(&plaintext)
         })
     }
 }

@@ -12,7 +12,7 @@ use data_encoding::HEXLOWER;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::session::Parent;
+use crate::auth::session::{Origin, Parent, Session};
 use crate::auth::{ANONYMOUS_SECRET, AuthKey, Version};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
@@ -22,6 +22,8 @@ use crate::wire::codec;
 
 /// Access key ID prefix reserved for temporary credentials.
 pub const ID_PREFIX: &str = "temp";
+/// Session name of the credentials in a link.
+pub const LINK_SESSION: &str = "presigned-link";
 const FORMAT: u8 = 2;
 
 /// Publicly known signing key for nodes without an `auth.key`. Tokens signed with this key grant
@@ -40,6 +42,9 @@ pub struct TemporaryKey {
     pub until: WallTime,
     /// Session policy that further restricts the permissions of the issuing access key.
     pub policy: Option<Policy>,
+    /// Encoded separately, by [`Origin::append_to`].
+    #[serde(skip)]
+    pub origin: Origin,
 }
 
 /// Temporary credentials as returned to the client.
@@ -71,11 +76,20 @@ pub enum TokenError {
 }
 
 impl TemporaryKey {
+    /// Returns the session that the credentials represent, or `None` if they are anonymous.
+    pub fn to_session(&self) -> Option<Session> {
+        Some(Session {
+            parent: self.parent.clone()?,
+            until: self.until,
+            origin: self.origin,
+        })
+    }
+
     /// Issues temporary credentials. The token is signed with the oldest version of `auth.key`,
     /// because some nodes may not have loaded the newer versions yet.
     pub fn issue(&self, auth_key: Option<&AuthKey>) -> Credentials {
         let version = auth_key.map_or(&*ANONYMOUS_VERSION, AuthKey::oldest);
-        let key = codec::encode_versioned(FORMAT, self);
+        let key = self.origin.append_to(codec::encode_versioned(FORMAT, self));
         let proof = hmac::sign(&version.token_key, &key);
         let signed = SignedKey {
             version: version.number,
@@ -102,8 +116,10 @@ impl TemporaryKey {
         let version = version.filter(|_| id == derive_id(&signed));
         let version = version.ok_or(TokenError::Unknown)?;
         hmac::verify(&version.token_key, &signed.key, &signed.proof).map_err(|_| TokenError::Unknown)?;
-        let key: Self =
-            codec::decode_versioned("a token", FORMAT, &signed.key).map_err(|_| TokenError::Unknown)?;
+        let decoded = signed.key.strip_prefix(&[FORMAT]).and_then(Origin::split::<Self>);
+        let (mut key, origin) = decoded.ok_or(TokenError::Unknown)?;
+        key.origin = origin;
+        key.origin.credentials = parse_id(id);
         // Anyone can sign with the publicly known key.
         if auth_key.is_none() && key.parent.is_some() {
             return Err(TokenError::Unknown);
@@ -114,11 +130,22 @@ impl TemporaryKey {
         }
         // Allow twice the maximum lifetime for clock skew. A node whose clock is a year ahead must
         // not issue credentials that last a year.
-        if key.until.millis_since(now) > 2 * 1000 * limits::TEMPORARY_CREDENTIALS_SECONDS_MAX {
+        let seconds_max = if key.session == LINK_SESSION {
+            limits::LINK_SECONDS_MAX
+        } else {
+            2 * limits::TEMPORARY_CREDENTIALS_SECONDS_MAX
+        };
+        if key.until.millis_since(now) > 1000 * seconds_max {
             return Err(TokenError::TooLong);
         }
         Ok((key, derive_secret(version, &signed)))
     }
+}
+
+/// Returns the number in the access key ID of temporary credentials.
+pub fn parse_id(text: &str) -> Option<u64> {
+    let digits = text.strip_prefix(ID_PREFIX).filter(|digits| digits.len() == 16)?;
+    u64::from_str_radix(digits, 16).ok()
 }
 
 /// Derives the access key ID, which has the same length as a permanent ID.
@@ -150,6 +177,7 @@ mod tests {
             session: "job".to_owned(),
             until: WallTime::from_millis(END_MS),
             policy: None,
+            origin: Origin::new(WallTime::default()),
         }
     }
 

@@ -14,6 +14,7 @@ use crate::auth::oidc::Providers;
 use crate::auth::{AuthKey, RecordError, SecretFingerprint};
 use crate::catalog::key_usage::{KeyUsage, TenantUsage};
 use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::revocations::RevocationCatalog;
 use crate::catalog::system_records::{Catalog, read_all};
 use crate::model::access::{AccessKey, AccessKeyId, Grant, Principal, Role, RuleId};
 use crate::model::hlc::{Hlc, WallTime};
@@ -143,6 +144,7 @@ pub struct AccessCatalog {
     pub changed: Notify,
     /// Combined resource accounting for all anonymous clients.
     pub anonymous_usage: Arc<KeyUsage>,
+    pub(crate) revocations: RevocationCatalog,
     violations: Arc<Violations>,
     /// Provides the generations of tenants.
     namespaces: Arc<NamespaceCatalog>,
@@ -172,6 +174,7 @@ impl AccessCatalog {
             changed: Notify::new(),
             violations,
             namespaces: Arc::default(),
+            revocations: RevocationCatalog::default(),
             keys: RwLock::default(),
             tenants: Mutex::default(),
             users: BTreeMap::new(),
@@ -462,6 +465,9 @@ impl Catalog for AccessCatalog {
     /// An unreadable record grants no access but is not an error. A newer Atoll version may have
     /// written it, and the other keys must keep working.
     fn apply_record(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
+        if let Some(auth_key) = &self.rules.auth_key {
+            self.revocations.apply(auth_key, record, row);
+        }
         let Some(id) = access_key::id_of(record) else {
             return Ok(());
         };

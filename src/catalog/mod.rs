@@ -21,5 +21,6 @@ pub mod namespaces;
 pub mod quotas;
 pub mod restore;
 pub(crate) mod retention_caps;
+pub(crate) mod revocations;
 pub mod scope;
 pub(crate) mod system_records;

@@ -126,10 +126,13 @@ A tenant's keys can access only that tenant's resources. Tenant admins create fu
         #[arg(long)]
         wait: bool,
     },
-    /// Permanently revoke an access key
+    /// Permanently revoke an access key, temporary credentials or sessions
     Revoke {
-        /// Access key ID, as shown by `atoll key list`
+        /// ID of an access key, of temporary credentials (temp...) or of a user (oidc-...)
         id: String,
+        /// Keep the key, but revoke the sessions and temporary credentials it has issued so far
+        #[arg(long, conflicts_with = "wait")]
+        sessions: bool,
         /// Wait until all reachable regions reject the key
         #[arg(long)]
         wait: bool,
@@ -198,8 +201,17 @@ pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Ou
             context.show(&raw, &secret_text(&rotated))?;
             (client, rotated, wait)
         }
-        KeyCommand::Revoke { id, wait } => {
+        KeyCommand::Revoke { id, sessions, wait } => {
             let client = client?;
+            if sessions || id.starts_with(auth::temporary::ID_PREFIX) || id.starts_with("oidc-") {
+                if wait {
+                    return Err(CliError::Usage(
+                        "--wait applies only to access keys: omit it".to_owned(),
+                    ));
+                }
+                client.revoke_sessions(&id).await?;
+                return Ok(Outcome::Success);
+            }
             let (_, revoked) = client.revoke_access_key(&id).await?;
             (client, revoked, wait)
         }

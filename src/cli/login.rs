@@ -86,6 +86,21 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
     Ok(Outcome::Success)
 }
 
+/// Runs `logout`. Keeps the login if the revocation fails, so that the command can be repeated.
+pub(crate) async fn log_out(context: &mut Context) -> Result<Outcome, CliError> {
+    for node in context.connection.nodes() {
+        let Some(key) = credentials::saved_key(&node)? else {
+            note(&format!("no login is saved for {node}"));
+            continue;
+        };
+        context.connection.options.key = Some(key.clone());
+        let client = Client::new(node, &context.connection.options)?;
+        client.sign_out().await?;
+        credentials::remove_login(&key).map_err(|source| CliError::io("remove the saved login", source))?;
+    }
+    Ok(Outcome::Success)
+}
+
 /// Saves a key and a copy of the CA file for each node, and returns the path of the login file.
 fn save_login(nodes: &[(BaseUrl, Option<PathBuf>)], login: &Login) -> Result<PathBuf, CliError> {
     let file = credentials::login_file().ok_or_else(|| {

@@ -218,6 +218,8 @@ pub(crate) enum ClientCommand {
     Audit(audit::AuditCommand),
     /// Log in with an access key or single sign-on
     Login(login::LoginArgs),
+    /// Remove the saved login and revoke its session
+    Logout,
     /// Show a node's configuration, or reload regions.toml
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -271,6 +273,7 @@ impl ClientCommand {
             Self::Encryption(command) => encryption::run(command, context).await,
             Self::Audit(command) => audit::run(command, context).await,
             Self::Login(args) => login::run(args, context).await,
+            Self::Logout => login::log_out(context).await,
             Self::Config(command) => config::run(command, context).await,
         }
     }

@@ -5,9 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::admission::Admission;
+use crate::auth::revocation::SignedRevocations;
 use crate::auth::{AuthKey, new_key_id, new_secret};
 use crate::catalog::access::AccessCatalog;
 use crate::catalog::authorizer::Authorizer;
@@ -15,8 +16,11 @@ use crate::coordinator::iam::IamRecords;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::sessions::Sessions;
 use crate::health::conditions::Conditions;
-use crate::model::access::{AccessKey, AccessKeyId, Grant, KeySecret, LimitLocked, Role};
+use crate::model::access::{
+    AccessKey, AccessKeyId, Grant, KeySecret, LimitLocked, Revocation, RevocationScope, Role, SessionSelector,
+};
 use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::{Namespace, RegionId, Tenant};
 use crate::model::limits;
@@ -36,6 +40,8 @@ use crate::wire::access_key;
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Duration of an isolation after which missed revocations are reported. Outlasts a peer's restart.
 const STALE_KEYS_AGE: Duration = Duration::from_secs(15 * 60);
+/// Minimum interval between a node's writes of one revocation list. Limits a tenant to 500 KB/s.
+const REVOCATION_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for the changes covered by the caller's session token.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -247,6 +253,55 @@ impl AccessKeys {
         Ok(self.key_change_result(id, &key, None))
     }
 
+    /// Returns whether all nodes enforce the revocation of sessions.
+    pub(crate) fn can_revoke_sessions(&self) -> bool {
+        self.peers.levels.active() >= FeatureLevel::V3
+    }
+
+    /// Revokes sessions and the credentials derived from them. The caller must manage `scope`.
+    pub(crate) async fn revoke_sessions(
+        &self,
+        scope: RevocationScope,
+        selector: SessionSelector,
+        revocation: Revocation,
+    ) -> Result<(), RegionError> {
+        if !self.can_revoke_sessions() {
+            let detail = "revoking sessions requires feature level 3: run `atoll upgrade finalize`";
+            return Err(RegionError::Conflict(detail.to_owned()));
+        }
+        self.write_revocations(scope, Some((selector, revocation))).await
+    }
+
+    /// Writes all known revocations of a scope. Concurrent writes remain as siblings.
+    async fn write_revocations(
+        &self,
+        scope: RevocationScope,
+        added: Option<(SessionSelector, Revocation)>,
+    ) -> Result<(), RegionError> {
+        let auth_key = self.auth_key()?;
+        let catalog = &self.access.revocations;
+        let mut next_write = catalog.write_lock(scope).lock_owned().await;
+        if let Some(time) = *next_write {
+            sleep_until(time).await;
+        }
+        *next_write = Some(Instant::now() + REVOCATION_INTERVAL);
+        let record = access_key::revocations_of(scope);
+        let row = self.iam.read(record.clone()).await?;
+        catalog.apply(auth_key, &record, &row);
+        let mut list = catalog.list(scope);
+        list.expire(self.clock.now());
+        if let Some((selector, revocation)) = added {
+            list.add(selector, revocation);
+        }
+        let payload = SignedRevocations::sign(auth_key, scope, list);
+        self.iam.replace(record, Some(payload.into()), &row).await?;
+        // The leader may be another node, and the client's next request must already fail here.
+        self.replicas
+            .catch_up_with_region(PartitionScope::Partition(SYSTEM_PARTITION))
+            .await?;
+        Ok(())
+    }
+
     /// Revokes every access key of a tenant that this region has received.
     pub(crate) async fn revoke_tenant(&self, tenant: Tenant) -> Result<(), RegionError> {
         let scope = PartitionScope::Partition(SYSTEM_PARTITION);
@@ -295,10 +350,16 @@ impl AccessKeys {
     /// Running nodes still have the valid keys in memory, but nodes that start later would not.
     /// Only the leader of the system partition restores records.
     async fn restore(&self) -> Result<(), Failure> {
+        let incomplete = self.access.revocations.expire(self.clock.now());
         if !self.groups.leads(SYSTEM_PARTITION) {
             return Ok(());
         }
         let mut result = Ok(());
+        for scope in incomplete {
+            if let Err(error) = Box::pin(self.write_revocations(scope, None)).await {
+                result = Err(format!("failed to restore a list of revoked sessions: {error}"));
+            }
+        }
         for id in self.access.keys_to_rewrite() {
             let restoring = async {
                 let (key, row) = self.read(&Grant::for_role(Role::Admin), id).await?;

@@ -28,6 +28,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<api::v1::auth::code_flow::Approved>();
     sampler.add::<auth::audit::Call>();
     sampler.add::<auth::oidc::Refresh>();
+    sampler.add::<auth::revocation::SignedRevocations>();
+    sampler.add::<auth::session::Origin>();
     sampler.add::<auth::session::Session>();
     sampler.add::<auth::temporary::TemporaryKey>();
     sampler.add::<backup::Job>();

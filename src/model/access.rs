@@ -1,6 +1,7 @@
 //! The authorization model: roles, grants, access keys and principals.
 
 mod key;
+mod revocation;
 mod user;
 
 use std::collections::BTreeSet;
@@ -11,6 +12,7 @@ use crate::model::ids::{NameError, Namespace, Tenant};
 use crate::model::policy::Policy;
 
 pub use key::{AccessKey, AccessKeyId, KeySecret, LimitLocked, SealedSecret};
+pub use revocation::{Revocation, RevocationScope, RevokedSessions, SessionOwner, SessionSelector};
 pub use user::{RuleId, UserId, UserPrincipal};
 
 /// A privilege level. Each role includes the permissions of the roles before it.

@@ -6,12 +6,13 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::access::{AccessKey, AccessKeyId};
+use crate::model::access::{AccessKey, AccessKeyId, RevocationScope};
 use crate::model::ids::{Key, Namespace};
 use crate::model::record::{RecordId, RecordType};
 use crate::wire::codec::{self, DecodeError};
 
 const FORMAT: u8 = 1;
+const REVOCATIONS_PREFIX: &str = "revoked-sessions:";
 
 /// The contents of an access key record, or of the session token of temporary credentials.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,10 +53,32 @@ pub fn id_of(record: &RecordId) -> Option<AccessKeyId> {
     AccessKeyId::parse(record.key.as_str())
 }
 
-/// Returns whether `record` stores an access key.
+/// Returns the ID of the record that stores a list of revoked sessions.
+#[must_use]
+pub fn revocations_of(scope: RevocationScope) -> RecordId {
+    let name = match scope {
+        RevocationScope::Cluster => "*".to_owned(),
+        RevocationScope::Tenant(None) => String::new(),
+        RevocationScope::Tenant(Some(tenant)) => tenant.to_string(),
+    };
+    let key = Key::new(&format!("{REVOCATIONS_PREFIX}{name}")).expect("tenant names are short");
+    RecordId::new(Namespace::iam(), RecordType::Register, key)
+}
+
+/// The inverse of [`revocations_of`].
+#[must_use]
+pub fn revocation_scope_of(record: &RecordId) -> Option<RevocationScope> {
+    Some(match record.key.as_str().strip_prefix(REVOCATIONS_PREFIX)? {
+        "*" => RevocationScope::Cluster,
+        "" => RevocationScope::Tenant(None),
+        name => RevocationScope::Tenant(Some(name.parse().ok()?)),
+    })
+}
+
+/// Returns whether `record` stores an access key or a list of revoked sessions.
 #[must_use]
 pub fn is_key(record: &RecordId) -> bool {
-    record.namespace == Namespace::iam() && id_of(record).is_some()
+    record.namespace == Namespace::iam() && (id_of(record).is_some() || revocation_scope_of(record).is_some())
 }
 
 /// Serializes an access key, prefixed with the format version.

@@ -6,6 +6,7 @@ use crate::catalog::scope::EngineScope;
 use crate::model::binding::{Binding, Location};
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::placement::Transit;
 use crate::topology::group_table::GroupTable;
 
 /// This region's relation to the placements.
@@ -22,6 +23,20 @@ impl Residency {
     pub(super) fn binding(&self, namespace: &Namespace) -> Option<Binding> {
         let is_synced = self.groups.holds(SYSTEM_PARTITION);
         is_synced.then(|| self.scope.global_namespaces.binding(namespace))
+    }
+
+    /// Returns whether the keys of every namespace may be relayed to `region`.
+    pub(crate) fn may_relay_keys_to(&self, region: RegionId) -> bool {
+        if region == self.region {
+            return true;
+        }
+        let peers = &self.scope.global_peers;
+        let mut route = peers.region(&region).map(|peer| peer.via()).unwrap_or_default();
+        route.push(region);
+        self.groups.holds(SYSTEM_PARTITION)
+            && peers.list().placements().iter().all(|placement| {
+                placement.transit == Transit::Proxy || route.iter().all(|hop| placement.is_serving(hop))
+            })
     }
 
     /// Returns whether the keys of `namespace` may appear in this region's logs. Pass `None` if the

@@ -16,7 +16,6 @@ use crate::api::problem::Code;
 use crate::api::s3::call::Call;
 use crate::api::s3::headers::header_text;
 use crate::api::s3::{errors, guard};
-use crate::auth::session::Session;
 use crate::auth::temporary::{self, TemporaryKey, TokenError};
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::model::access::AccessKeyId;
@@ -116,16 +115,9 @@ async fn temporary_secret(call: &Call, id: &str, token: &str) -> S3Result<Secret
         };
         errors::error(code, err.to_string())
     })?;
-    if let Some(parent) = key.parent.clone() {
-        let verified = credentials::resume(
-            security,
-            Session {
-                parent,
-                until: key.until,
-            },
-        )
-        .await;
-        let detail = "the parent key or rule of these temporary credentials was revoked or rotated, or has \
+    if let Some(session) = key.to_session() {
+        let verified = credentials::resume(security, session).await;
+        let detail = "the credentials were revoked, or their parent key or rule was revoked or rotated, or has \
              not been replicated to this node yet: get new credentials with AssumeRole";
         call.signer.lock().holder = Some(verified.map_err(|problem| match problem.code() {
             Code::Unauthenticated => errors::error(S3ErrorCode::InvalidToken, detail),

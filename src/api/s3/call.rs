@@ -385,6 +385,15 @@ impl Call {
             context: Some(Box::new(context.clone())),
             ..request
         };
+        let caller = &authorized.caller;
+        let revocations = &self.api.security.access.revocations;
+        if let Some(session) = &caller.session
+            && revocations.contains(caller.grant.tenant, session.parent.owner(), session.origin)
+        {
+            return Err(RegionError::NotAllowed(
+                "the session was revoked: sign in again".to_owned(),
+            ));
+        }
         // The key may have expired or been revoked while a large body was being received.
         self.api
             .security

@@ -26,7 +26,7 @@ use crate::api::s3::errors::{self, error};
 use crate::api::s3::{checksums, forms, guard, service_builder};
 use crate::auth::audit::Call as AuditedCall;
 use crate::auth::oidc::OidcError;
-use crate::auth::session::Parent;
+use crate::auth::session::{Origin, Parent};
 use crate::auth::temporary::TemporaryKey;
 use crate::model::access::{Principal, Role};
 use crate::model::limits;
@@ -131,7 +131,7 @@ async fn web_identity_key(
     let verified = credentials::resume(security, session.clone()).await?;
     call.signer.lock().holder = Some(verified);
     call.caller(identity)?;
-    requested_key(call, Some(session.parent), parameters)
+    requested_key(call, Some(session.parent), session.origin.exchanged(), parameters)
 }
 
 async fn read_body(call: &Call) -> S3Result<Bytes> {
@@ -187,7 +187,7 @@ impl S3Route for AssumeRole {
                 Principal::Key(id) => Some(Parent::key(id, secret)),
                 _ => None,
             };
-            requested_key(call, parent, parameters.clone())
+            requested_key(call, parent, Origin::new(call.now()), parameters.clone())
         });
         audit(call, ASSUME_ROLE, &identity, key.as_ref().ok()).await?;
         let mut response = S3Response::new(Body::from(issue_credentials(call, ASSUME_ROLE, &key?)));
@@ -199,7 +199,12 @@ impl S3Route for AssumeRole {
 }
 
 /// Validates the request parameters and builds the requested temporary credentials.
-fn requested_key(call: &Call, parent: Option<Parent>, mut parameters: Parameters) -> S3Result<TemporaryKey> {
+fn requested_key(
+    call: &Call,
+    parent: Option<Parent>,
+    origin: Origin,
+    mut parameters: Parameters,
+) -> S3Result<TemporaryKey> {
     if call.temporary.get().is_some() {
         let detail = "temporary credentials cannot call AssumeRole, which could extend their lifetime or \
              permissions: sign with the parent access key";
@@ -251,6 +256,7 @@ fn requested_key(call: &Call, parent: Option<Parent>, mut parameters: Parameters
         session,
         until: call.now().plus(Duration::from_secs(seconds)),
         policy,
+        origin: credentials::issuable(&call.api.security, origin),
     })
 }
 

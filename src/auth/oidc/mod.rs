@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 
 use crate::auth::oidc::jwt::Jwt;
 use crate::auth::oidc::provider::{Source, VerifiedToken};
-use crate::auth::session::{Parent, Session};
+use crate::auth::session::{Origin, Parent, Session};
 use crate::config::oidc::{ClaimRule, OidcConfig};
 use crate::model::access::{Grant, Role, UserPrincipal};
 use crate::model::hlc::WallTime;
@@ -142,8 +142,12 @@ impl Providers {
             .iter()
             .find(|provider| jwt.claimed_issuer() == provider.config.issuer);
         let provider = provider.ok_or(OidcError::Invalid("is from an unknown issuer"))?;
-        let VerifiedToken { user, until, .. } = provider.verify(&jwt, Source::Client, now).await?;
+        let VerifiedToken { user, until, claims } = provider.verify(&jwt, Source::Client, now).await?;
+        let issued_ms = claims["iat"].as_f64().unwrap_or_default() * 1000.0;
+        let issued_at = WallTime::from_millis((issued_ms as u64).min(until.as_millis()));
+        let (signed_text, _) = token.rsplit_once('.').unwrap_or_default();
         Ok(Session {
+            origin: Origin::of_token(signed_text, issued_at),
             parent: Parent::User(Box::new(user)),
             until,
         })

@@ -20,12 +20,13 @@ use crate::auth::new_secret;
 use crate::auth::oidc::OidcError;
 use crate::auth::oidc::discovery::{Discovery, Metadata};
 use crate::auth::oidc::jwt::Jwt;
-use crate::auth::session::{Parent, Session, Ticket, User};
+use crate::auth::session::{Origin, Parent, Session, Ticket, User};
 use crate::config::oidc::{OidcConfig, secure_url};
 use crate::model::access::{UserId, UserPrincipal};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::ports::error_chain;
+use crate::wire::codec;
 
 /// Maximum length of a subject, as in OpenID Connect Core. Display names are truncated to it.
 const SUBJECT_BYTES_MAX: usize = 255;
@@ -69,10 +70,22 @@ pub struct Refresh {
     /// Time at which the user's claims were last read from an ID token.
     verified_at: WallTime,
     token: String,
+    /// Encoded separately, by [`Origin::append_to`].
+    #[serde(skip)]
+    pub origin: Origin,
 }
 
 impl Ticket for Refresh {
     const PURPOSE: &'static str = "refresh";
+
+    fn to_bytes(&self) -> Vec<u8> {
+        self.origin.append_to(codec::encode(self))
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let (ticket, origin) = Origin::split::<Self>(bytes)?;
+        Some(Self { origin, ..ticket })
+    }
 }
 
 /// The result of a sign-in or a refresh.
@@ -80,6 +93,18 @@ pub struct SignedIn {
     pub session: Session,
     /// `None` if the session cannot be renewed.
     pub refresh: Option<Refresh>,
+}
+
+impl SignedIn {
+    /// Assigns the session and its refresh token to a sign-in.
+    #[must_use]
+    pub fn with_origin(mut self, origin: Origin) -> Self {
+        self.session.origin = origin;
+        if let Some(refresh) = &mut self.refresh {
+            refresh.origin = origin;
+        }
+        self
+    }
 }
 
 #[derive(Deserialize)]
@@ -283,11 +308,13 @@ impl Provider {
                 user: user.clone(),
                 due,
                 verified_at,
+                origin: Origin::default(),
                 token,
             }),
             session: Session {
                 parent: Parent::User(Box::new(user)),
                 until: now.plus(lifetime),
+                origin: Origin::default(),
             },
         }
     }

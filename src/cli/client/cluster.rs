@@ -536,6 +536,24 @@ impl Client {
         self.change_access_key(request, "revoke the key").await
     }
 
+    /// Revokes temporary credentials, or all sessions of an access key or user.
+    pub(crate) async fn revoke_sessions(&self, id: &str) -> Result<(), ClientError> {
+        let body = serde_json::json!({ "id": id });
+        let request = Request::json(Method::POST, RequestPath::new("/v1/auth/revoke"), &body);
+        self.send(request, &|| "revoke the sessions".to_owned()).await?;
+        Ok(())
+    }
+
+    /// Revokes the client's own session. Succeeds if the session has already ended.
+    pub(crate) async fn sign_out(&self) -> Result<(), ClientError> {
+        let request = Request::new(Method::DELETE, RequestPath::new("/v1/auth/session"));
+        let operation = || "revoke the session".to_owned();
+        match self.send(request, &operation).await {
+            Err(ClientError::Rejected { problem, .. }) if problem.status == 401 => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
     /// Returns the last published audit log line of each node.
     pub(crate) async fn audit_heads(&self) -> Result<Vec<String>, ClientError> {
         let request = Request::get(RequestPath::new("/v1/cluster/audit"));

@@ -257,6 +257,22 @@ pub(crate) fn save_login_to(
     write(file, &logins)
 }
 
+/// Returns the key that `atoll login` saved for `url`.
+pub(crate) fn saved_key(url: &BaseUrl) -> Result<Option<BearerKey>, ClientError> {
+    Ok(saved_login(url)?.map(|saved| saved.login.key))
+}
+
+/// Removes a login from all endpoints that share it.
+pub(crate) fn remove_login(key: &BearerKey) -> io::Result<()> {
+    let Some(file) = login_file() else {
+        return Ok(());
+    };
+    let _lock = lock(&file)?;
+    let mut logins = read(&file)?;
+    logins.retain(|saved| saved.login.key != *key);
+    write(&file, &logins)
+}
+
 fn write(file: &Path, logins: &[SavedLogin]) -> io::Result<()> {
     let lines = logins.iter().map(|SavedLogin { url, login, ca }| {
         let mut fields = vec![url.clone(), login.key.0.clone()];

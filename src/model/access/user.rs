@@ -13,6 +13,13 @@ impl UserId {
     pub fn new(issuer: &str, subject: &str) -> Self {
         Self(hash([issuer, subject]))
     }
+
+    /// Parses the output of `Display`.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let digits = text.strip_prefix("oidc-").filter(|digits| digits.len() == 32)?;
+        u128::from_str_radix(digits, 16).ok().map(Self)
+    }
 }
 
 /// Identifies a claim mapping rule by its issuer and conditions. Unlike a position in the file, the

@@ -78,8 +78,12 @@ pub const REJECTED_KEY_LOG_INTERVAL_MS: u64 = 60_000;
 pub const KEY_OVERLAP_SECONDS_MAX: u64 = 90 * 24 * 60 * 60;
 /// Default time for which the previous secret remains valid after a rotation.
 pub const KEY_OVERLAP_SECONDS_DEFAULT: u64 = 24 * 60 * 60;
-/// Maximum lifetime of temporary credentials, as in AWS. They cannot be revoked individually.
+/// Maximum lifetime of temporary credentials, as in AWS.
 pub const TEMPORARY_CREDENTIALS_SECONDS_MAX: u64 = 12 * 60 * 60;
+/// Maximum time by which a link outlives its session: seven days, plus one for clock skew.
+pub const LINK_SECONDS_MAX: u64 = 8 * 24 * 60 * 60;
+/// Time for which a single sign-on session can be renewed. Bounds how long its revocation is kept.
+pub const RENEWAL_SECONDS_MAX: u64 = 30 * 24 * 60 * 60;
 /// Minimum lifetime of temporary credentials, as in AWS. Client clocks may be skewed by this much.
 pub const TEMPORARY_CREDENTIALS_SECONDS_MIN: u64 = 15 * 60;
 /// Default lifetime of temporary credentials, as in AWS.

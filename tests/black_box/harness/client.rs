@@ -128,6 +128,11 @@ impl Node {
         HttpResponse::receive(request.body(body)).await
     }
 
+    /// Downloads a URL without credentials.
+    pub(crate) async fn fetch(&self, url: &str) -> HttpResponse {
+        HttpResponse::receive(self.client.get(url)).await.unwrap()
+    }
+
     /// Sends a request and panics on transport errors.
     #[track_caller]
     pub(crate) fn call(

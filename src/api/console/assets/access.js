@@ -118,6 +118,14 @@ function keyActions({ id, name, policies = [] }) {
   );
 }
 
+function revokeSessions() {
+  const hint =
+    "Temporary credentials (temp…), or an access key or user (oidc-…) to end all of its sessions and links.";
+  return dialog("End sessions", [field("id", "ID", { required: true, hint })], ({ id }) =>
+    post("auth/revoke", { json: { id: id.trim() } }),
+  );
+}
+
 function keys({ match = "", after = 0 }) {
   const list = async () => {
     const all = state.hasAccessKeys ? (await get("cluster/keys")).keys : [];
@@ -149,6 +157,7 @@ function keys({ match = "", after = 0 }) {
     null,
     [
       filter("match", "Filter by name, ID or tenant"),
+      state.hasAccessKeys && button("End sessions", revokeSessions),
       state.hasAccessKeys && button("Create key", createKey, "primary"),
     ],
     live(list, 5000),

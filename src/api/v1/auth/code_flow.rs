@@ -12,12 +12,12 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::credentials::{SESSION_PREFIX, session_expired};
+use crate::api::credentials::{SESSION_PREFIX, issuable, session_expired};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::auth::request::AuthRequest;
 use crate::api::{body, cookies, responses};
 use crate::auth::oidc::{CodeFlow, OidcError, Refresh, SignedIn, code_challenge};
-use crate::auth::session::Ticket;
+use crate::auth::session::{Origin, Ticket};
 use crate::model::hlc::WallTime;
 use crate::model::ids::ProviderName;
 use crate::ports::clock::format_wall_time;
@@ -226,7 +226,8 @@ async fn redeem(request: &AuthRequest<'_>, Approved { login, code }: &Approved) 
         Ok(request
             .provider(name)?
             .finish_flow(&login.flow, code, now)
-            .await?)
+            .await?
+            .with_origin(issuable(request.security, Origin::new(now))))
     };
     Ok(request.attempt((name, None), Box::pin(exchange)).await?.0)
 }

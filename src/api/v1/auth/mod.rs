@@ -1,8 +1,9 @@
-//! `/v1/auth`: sign-in, sessions and presigned links. Nodes store no session state (decision 0077).
+//! `/v1/auth`: sign-in, sessions and presigned links. Nodes store only revocations (decision 0121).
 
 pub(crate) mod code_flow;
 mod presign;
 mod request;
+mod revoke;
 mod sessions;
 #[cfg(test)]
 mod sessions_test;
@@ -60,10 +61,25 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Delete,
         "/v1/auth/session",
-        "Clears the session cookies.",
-        Auth(None, |request| Box::pin(sessions::delete(request))),
+        "Revokes the caller's session in all regions, and clears the session cookies.\n\n\
+         To revoke temporary credentials, send `ID.SECRET` as the bearer token, and the session \
+         token in `x-amz-security-token`.",
+        Auth(None, |request| Box::pin(revoke::sign_out(request))),
     )
-    .responses(204, "The cookies were cleared", Content::Empty),
+    .responses(204, "The session has ended", Content::Empty),
+    Endpoint::new(
+        Post,
+        "/v1/auth/revoke",
+        "Revokes temporary credentials, or all current sessions of an access key or user.\n\n\
+         Affects only the caller's own credentials or, for an admin, those of its tenant.",
+        Auth(Some(Role::Reader), |request| Box::pin(revoke::revoke(request))),
+    )
+    .request_body(
+        "the request",
+        TOKEN_BODY_BYTES_MAX,
+        json::<revoke::RevokeRequest>(),
+    )
+    .responses(204, "The revocation was recorded", Content::Empty),
     Endpoint::new(
         Get,
         "/v1/auth/login",
@@ -126,6 +142,7 @@ pub(crate) async fn handle(
 ) -> HttpResult {
     let mut request = AuthRequest {
         security: &api.security,
+        access_keys: &api.cluster.access_keys,
         settings: &api.settings,
         parts,
         body: Bytes::new(),

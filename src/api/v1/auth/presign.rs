@@ -8,13 +8,13 @@ use url::{Position, Url};
 use utoipa::ToSchema;
 
 use crate::api::access::{self, Caller};
-use crate::api::credentials::session_expired;
+use crate::api::credentials::{issuable, session_expired};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::s3::PRESIGNED_SECONDS_MAX;
 use crate::api::v1::auth::request::AuthRequest;
 use crate::api::{body, responses};
-use crate::auth::session::Parent;
-use crate::auth::temporary::{Credentials, TemporaryKey};
+use crate::auth::session::{Origin, Parent};
+use crate::auth::temporary::{Credentials, LINK_SESSION, TemporaryKey};
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET, sigv4};
 use crate::model::access::{AccessKeyId, Principal};
 use crate::model::ids::Namespace;
@@ -95,19 +95,29 @@ fn signing_key(
     caller: &Caller,
     seconds: u64,
 ) -> Result<(Credentials, u64), Problem> {
+    let origin = caller
+        .session
+        .as_ref()
+        .map(|session| issuable(request.security, session.origin))
+        .unwrap_or_default();
     let (id, secret) = match (caller.principal, request.auth_key().ok()) {
         (_, None) => (ANONYMOUS_ID.to_owned(), ANONYMOUS_SECRET.to_owned()),
-        (Principal::Key(id), _) => (
+        // A link signed with the key itself would survive the revocation of its session.
+        (Principal::Key(id), _) if origin == Origin::default() => (
             id.to_string(),
             secret_in_use(request, caller, id).ok_or_else(session_expired)?,
         ),
         (_, auth_key) => {
-            let seconds = seconds.min(limits::TEMPORARY_CREDENTIALS_SECONDS_MAX);
+            let seconds = seconds.min(match caller.principal {
+                Principal::Key(_) => u64::from(PRESIGNED_SECONDS_MAX),
+                _ => limits::TEMPORARY_CREDENTIALS_SECONDS_MAX,
+            });
             let temporary = TemporaryKey {
                 parent: caller.session.as_ref().map(|session| session.parent.clone()),
-                session: "presigned-link".to_owned(),
+                session: LINK_SESSION.to_owned(),
                 until: request.now().plus(Duration::from_secs(seconds)),
                 policy: None,
+                origin,
             };
             return Ok((temporary.issue(auth_key), seconds));
         }

@@ -15,15 +15,18 @@ use crate::api::state::{ApiSettings, Security};
 use crate::auth::AuthKey;
 use crate::auth::audit::Call;
 use crate::auth::oidc::{Provider, Refresh, SignedIn};
-use crate::auth::session::Ticket as _;
-use crate::model::access::Role;
+use crate::auth::session::{Origin, Ticket as _};
+use crate::coordinator::access_keys::AccessKeys;
+use crate::model::access::{Role, SessionOwner};
 use crate::model::hlc::WallTime;
+use crate::model::limits;
 use crate::model::network::network_of;
 use crate::ports::clock::Clock as _;
 
 /// A routed request that has not been authenticated.
 pub(crate) struct AuthRequest<'a> {
     pub(super) security: &'a Security,
+    pub(super) access_keys: &'a AccessKeys,
     pub(super) settings: &'a ApiSettings,
     pub(super) parts: &'a Parts,
     pub(super) body: Bytes,
@@ -99,7 +102,27 @@ impl AuthRequest<'_> {
     /// Renews a session with its provider.
     pub(super) async fn refresh(&self, old: Refresh) -> Result<(SignedIn, Verified), Problem> {
         let provider = self.provider(old.user.provider.as_str())?;
-        let signed_in = Box::pin(provider.refresh(old, self.now())).await?;
+        let access = &self.security.access;
+        let origin = old.origin;
+        let user = old.user.principal;
+        // The renewed session may belong to another tenant, whose list lacks the revocation.
+        let tenant = access
+            .rules
+            .providers
+            .grant_of(user)
+            .and_then(|grant| grant.tenant);
+        let is_too_old = origin != Origin::default()
+            && self.now().millis_since(origin.at) >= limits::RENEWAL_SECONDS_MAX * 1000;
+        if is_too_old
+            || access
+                .revocations
+                .contains(tenant, SessionOwner::User(user.id), origin)
+        {
+            return Err(credentials::session_expired());
+        }
+        let signed_in = Box::pin(provider.refresh(old, self.now()))
+            .await?
+            .with_origin(origin);
         let verified = credentials::resume(self.security, signed_in.session.clone()).await?;
         Ok((signed_in, verified))
     }

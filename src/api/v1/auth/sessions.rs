@@ -1,4 +1,4 @@
-//! Cookie sessions: sign-in with an access key, inspection, renewal and sign-out.
+//! Cookie sessions: sign-in with an access key, inspection and renewal.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::auth::request::AuthRequest;
 use crate::api::{body, cookies, responses};
 use crate::auth::oidc::{Refresh, SignedIn};
-use crate::auth::session::{Parent, Session};
+use crate::auth::session::{Origin, Parent, Session};
 use crate::model::access::{Principal, Resource, Role};
 use crate::model::limits;
 use crate::ports::clock::format_wall_time;
@@ -149,20 +149,23 @@ async fn sign_in(request: &AuthRequest<'_>, token: Option<(&str, &str)>) -> Resu
         .await?
         .caller;
     let latest = request.now().plus(Duration::from_secs(limits::LOGIN_SECONDS));
+    let origin = match &caller.session {
+        // Otherwise a stolen cookie could be exchanged for one that survives the sign-out.
+        Some(session) if token.0 == credentials::SESSION_PREFIX => session.origin,
+        Some(session) => credentials::issuable(request.security, session.origin.exchanged()),
+        None => credentials::issuable(request.security, Origin::new(request.now())),
+    };
     let (parent, until) = match (caller.session, caller.principal) {
         (Some(session), _) => (session.parent.clone(), session.until.min(latest)),
         (None, Principal::Key(id)) => (Parent::key(id, token.1), latest),
         (None, _) => return Err(Problem::internal()),
     };
     Ok(SignedIn {
-        session: Session { parent, until },
+        session: Session {
+            parent,
+            until,
+            origin,
+        },
         refresh: None,
     })
-}
-
-/// Needs no CSRF header, because a cross-origin DELETE always requires a CORS preflight.
-pub(super) async fn delete(request: &AuthRequest<'_>) -> HttpResult {
-    let mut response = responses::no_content();
-    request.set_cookies(response.headers_mut(), None);
-    Ok(response)
 }

@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use crate::admission::pools::Queue;
+use crate::api::audit::withhold_keys;
 use crate::api::endpoints::Endpoint;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
@@ -94,8 +95,16 @@ pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
         })
     });
     let page = reading.await.map_err(RegionError::from)?;
-    let (lines, next) =
+    let (mut lines, next) =
         page.map_err(|error| RegionError::Unreadable(format!("cannot read the audit log: {error}")))?;
+    if http
+        .relayed_from
+        .is_some_and(|region| !api.security.residency.may_relay_keys_to(region))
+    {
+        for line in &mut lines {
+            withhold_keys(&mut line.call);
+        }
+    }
     let response = responses::json(&AuditEntries {
         enabled: true,
         entries: lines

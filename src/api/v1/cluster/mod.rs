@@ -120,7 +120,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Get,
         "/v1/cluster/workers",
         "Lists this node's background workers with their state, progress and last error.",
-        Handler::Operators("worker.list", |api, _| Box::pin(workers::list(api))),
+        Handler::Operators("worker.list", |api, http| Box::pin(workers::list(api, http))),
     )
     .responses(200, "The workers", json::<workers::Workers>()),
     Endpoint::new(

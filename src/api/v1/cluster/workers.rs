@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::ClusterApi;
@@ -20,10 +21,20 @@ pub(crate) struct Workers {
     pub(crate) workers: Vec<ActivityStatus>,
 }
 
-pub(super) async fn list(api: &ClusterApi) -> HttpResult {
+pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let mut workers = api.inspector.status.workers();
+    if http
+        .relayed_from
+        .is_some_and(|region| !api.security.residency.may_relay_keys_to(region))
+    {
+        for error in workers.iter_mut().filter_map(|worker| worker.last_error.as_mut()) {
+            "withheld, because a placement forbids transit: query this node directly"
+                .clone_into(&mut error.message);
+        }
+    }
     Ok(responses::json(&Workers {
         region: api.identity.region.to_string(),
         node: api.identity.node.to_string(),
-        workers: api.inspector.status.workers(),
+        workers,
     }))
 }

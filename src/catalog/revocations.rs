@@ -1,0 +1,90 @@
+//! A node's cache of the revoked sessions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::auth::AuthKey;
+use crate::auth::revocation::SignedRevocations;
+use crate::auth::session::Origin;
+use crate::model::access::{RevocationScope, RevokedSessions, SessionOwner};
+use crate::model::hlc::WallTime;
+use crate::model::ids::Tenant;
+use crate::model::record::RecordId;
+use crate::model::rows::RegisterRow;
+use crate::wire::access_key;
+
+#[derive(Default)]
+struct CachedList {
+    /// All revocations that this node has seen. A rollback of the record removes none of them.
+    known: RevokedSessions,
+    /// The revocations in the record that are signed with the newest version of `auth.key`.
+    stored: RevokedSessions,
+    next_write: Arc<Mutex<Option<Instant>>>,
+}
+
+/// The revocation lists of all scopes.
+#[derive(Default)]
+pub(crate) struct RevocationCatalog(RwLock<BTreeMap<RevocationScope, CachedList>>);
+
+impl RevocationCatalog {
+    pub(crate) fn contains(&self, tenant: Option<Tenant>, owner: SessionOwner, origin: Origin) -> bool {
+        let lists = self.0.read();
+        let scopes = [RevocationScope::Cluster, RevocationScope::Tenant(tenant)];
+        let mut applicable = scopes.iter().filter_map(|scope| lists.get(scope));
+        applicable.any(|list| list.known.contains(owner, &origin.ids(), origin.at))
+    }
+
+    /// Adds the revocations in a record. Ignores versions that are not authentic.
+    pub(crate) fn apply(&self, auth_key: &AuthKey, record: &RecordId, row: &RegisterRow) {
+        let Some(scope) = access_key::revocation_scope_of(record) else {
+            return;
+        };
+        let mut authentic = RevokedSessions::default();
+        let mut stored = RevokedSessions::default();
+        let contents = row
+            .versions()
+            .iter()
+            .filter_map(|version| version.content.as_ref());
+        let verified = contents.filter_map(|content| SignedRevocations::verify(auth_key, &content.payload));
+        for signed in verified.filter(|signed| signed.scope == scope) {
+            authentic.merge(&signed.list);
+            if signed.is_current(auth_key) {
+                stored.merge(&signed.list);
+            }
+        }
+        let mut lists = self.0.write();
+        let list = lists.entry(scope).or_default();
+        list.known.merge(&authentic);
+        list.stored = stored;
+    }
+
+    pub(crate) fn list(&self, scope: RevocationScope) -> RevokedSessions {
+        self.0
+            .read()
+            .get(&scope)
+            .map(|list| list.known.clone())
+            .unwrap_or_default()
+    }
+
+    /// Returns the lock for writes to a list, which holds the earliest time of the next write.
+    pub(crate) fn write_lock(&self, scope: RevocationScope) -> Arc<Mutex<Option<Instant>>> {
+        Arc::clone(&self.0.write().entry(scope).or_default().next_write)
+    }
+
+    /// Removes expired revocations, and returns the scopes whose records must be rewritten.
+    pub(crate) fn expire(&self, now: WallTime) -> Vec<RevocationScope> {
+        let mut incomplete = Vec::new();
+        for (scope, list) in &mut *self.0.write() {
+            list.known.expire(now);
+            list.stored.expire(now);
+            if list.known != list.stored {
+                incomplete.push(*scope);
+            }
+        }
+        incomplete
+    }
+}

@@ -3,6 +3,7 @@
 
 pub mod pools;
 pub mod reservation;
+pub mod scratch;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -60,6 +61,10 @@ pub struct Admissions {
 #[derive(Debug, Default)]
 struct AdmissionState {
     node: Share,
+    /// Parser memory of requests that have not been authenticated yet.
+    unidentified_bytes: AtomicUsize,
+    #[cfg(test)]
+    peak_bytes: AtomicUsize,
     rejected: [Counter; NotAdmitted::VARIANTS.len()],
 }
 
@@ -82,6 +87,8 @@ impl AdmissionState {
             return Err(self.exhausted(budget, client.kind()));
         }
         if self.node.take(budget, amount, held) {
+            #[cfg(test)]
+            self.record_peak();
             return Ok(());
         }
         client.inspect(|client| client.release(budget, amount));

@@ -14,6 +14,7 @@ use serde::{Deserialize, Deserializer};
 use tokio::time::{Instant, timeout_at};
 
 use crate::admission::Admission;
+use crate::api::parsing;
 use crate::api::problem::{Code, Problem};
 use crate::model::limits;
 
@@ -214,7 +215,7 @@ fn too_slow(label: &str, bytes: u64, waited: Duration) -> Problem {
 pub(crate) fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
     serde_json::from_slice(body).map_err(|error| {
         let (line, column) = (error.line(), error.column());
-        let problem = Problem::invalid(format!("invalid JSON body: {error}"));
+        let problem = Problem::invalid(format!("invalid JSON body: {}", parsing::excerpt(&error)));
         problem.with("line", line.into()).with("column", column.into())
     })
 }

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tracing::Instrument as _;
 
+use crate::admission::scratch::Scratch;
 use crate::admission::{Admission, Admissions};
 use crate::api::audit::AuditTrail;
 use crate::api::body::RequestBody;
@@ -32,7 +33,7 @@ use crate::api::problem::{Code, HttpResult, Problem};
 use crate::api::query::Query;
 use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
 use crate::api::v1::{auth, data};
-use crate::api::{ObservedRequest, RequestKind, access, relay, responses, routes, server, traces};
+use crate::api::{ObservedRequest, RequestKind, access, parsing, relay, responses, routes, server, traces};
 use crate::coordinator::relay::Target;
 use crate::model::access::AccessKeyId;
 use crate::model::session::Consistency;
@@ -181,10 +182,14 @@ async fn run(
             None => {}
         }
     }
+    let head_bytes = parsing::head_bytes(parts);
+    let unidentified = Scratch::for_unidentified(&api.data.admitter.admissions, head_bytes)?;
     let mut identity = Identity::ANONYMOUS;
     let checked = access::check(&api.security, &route, &parts.headers, &mut identity).await;
     trail.identify(identity);
     let (caller, namespace) = checked?;
+    drop(unidentified);
+    let _head = charge_head(api, endpoint.handler, &caller, head_bytes)?;
     if !matches!(endpoint.handler, Handler::Probe(_)) {
         let owner = access::connection_owner(caller.principal, caller.usage.as_ref());
         server::claim_connection(&parts.extensions, owner)?;
@@ -218,6 +223,25 @@ async fn run(
         Some(remote) => Box::pin(placements::native::forward(api, &remote, (&http, parts), body)).await,
         None => execute(api, &http, &parts.extensions, body).await,
     }
+}
+
+/// Charges the parsed size of a large head to the caller, unless the request is exempt from load
+/// shedding.
+fn charge_head(
+    api: &NativeApi,
+    handler: Handler,
+    caller: &access::Caller,
+    bytes: usize,
+) -> Result<Option<Admission>, Problem> {
+    let is_exempt = caller.grant.tenant.is_none()
+        && matches!(
+            handler,
+            Handler::Probe(_) | Handler::Operators(..) | Handler::Admins(..)
+        );
+    if bytes == 0 || is_exempt {
+        return Ok(None);
+    }
+    Ok(Some(api.data.admitter.admit(bytes, caller.usage.as_ref())?))
 }
 
 /// Checks that an endpoint accepts the request's path and method.
@@ -278,7 +302,11 @@ async fn execute(
     match http.endpoint.handler {
         Handler::Probe(handle) => handle(&api.health, http).await.map(responses::uncached),
         Handler::Operators(_, handle) | Handler::Admins(_, handle) => {
-            let (bytes, _admission) = read_admin_body(&api.cluster, http, body).await?;
+            let (bytes, admission) = read_admin_body(&api.cluster, http, body).await?;
+            let scratch = admission
+                .as_ref()
+                .map(|admission| parsing::charge_body(http.endpoint, &bytes, admission));
+            let _scratch = scratch.transpose()?;
             // Bucket policies apply to a restored object even if the caller has no policy.
             let context = access::policy_context(http.headers, extensions);
             let http = HttpRequest {

@@ -48,6 +48,7 @@ mod limits_test;
 mod merge_handlers_test;
 mod observer;
 mod openapi;
+mod parsing;
 pub(crate) mod path;
 pub(crate) mod placements;
 #[cfg(test)]

@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
 use crate::api::headers::IDEMPOTENT_REPLAYED;
+use crate::api::parsing;
 
 /// The media type of problem details.
 pub(crate) const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
@@ -195,7 +196,7 @@ impl Problem {
     pub(crate) fn new(code: Code, detail: impl Into<String>) -> Self {
         Self(Box::new(ProblemInner {
             code,
-            detail: detail.into(),
+            detail: parsing::shorten(detail.into()),
             fields: Vec::new(),
             headers: Vec::new(),
         }))

@@ -15,14 +15,17 @@ use s3s::access::{S3Access, S3AccessContext};
 use s3s::{S3Error, S3ErrorCode, S3Result};
 
 use crate::admission::Admission;
+use crate::admission::scratch::Scratch;
 use crate::api::access::{self, Caller};
 use crate::api::credentials::{Identity, Verified};
+use crate::api::parsing::{self, ParsedSize};
 use crate::api::problem::Code;
 use crate::api::relay::RelayedBy;
 use crate::api::s3::body::decode_chunks;
 use crate::api::s3::call::{Authorized, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
 use crate::api::s3::checksums::{BodyHasher, ExpectedDigests, check_length};
 use crate::api::s3::errors::{error, malformed_xml};
+use crate::api::s3::forms::FormFields;
 use crate::api::s3::headers::header_text;
 use crate::api::s3::permissions::{AccessAttempt, RequestedOperation, permission, set_upload_values};
 use crate::api::s3::{documents, guard, lock, tags, xml};
@@ -357,6 +360,16 @@ impl Call {
         Ok(Box::pin(self.read_with_lookup(&request, admission)).await?)
     }
 
+    /// Charges the parsed size of the head, plus `body_bytes`, until the caller is identified.
+    pub(super) fn charge_unidentified(&self, body_bytes: usize) -> Result<(), S3Error> {
+        let bytes = parsing::head_bytes(&self.head) + body_bytes;
+        if bytes > 0 {
+            self.body
+                .set_unidentified(Scratch::for_unidentified(&self.api.admitter.admissions, bytes)?);
+        }
+        Ok(())
+    }
+
     /// Identifies the caller and its permissions. Sets `identity` even if the request is rejected.
     pub(super) fn caller(&self, identity: &mut Identity) -> Result<Caller, S3Error> {
         let signer = self.signer.lock().holder.take();
@@ -365,6 +378,15 @@ impl Call {
         let caller = verified.admit(&self.api.security)?;
         self.claim_connection(caller.principal, caller.usage.as_ref())?;
         Ok(caller)
+    }
+
+    /// Admits the request, and charges the parsed size of its head and form fields to the client.
+    pub(super) fn admit(&self, usage: Option<&Arc<KeyUsage>>) -> Result<Admission, S3Error> {
+        let form_bytes = self.form.get().map_or(0, FormFields::parsed_bytes);
+        Ok(self
+            .api
+            .admitter
+            .admit(parsing::head_bytes(&self.head) + form_bytes, usage)?)
     }
 
     /// Attributes the connection to the client. Fails with 503 if the connection limit is exceeded.
@@ -410,8 +432,9 @@ impl Call {
         };
         let admission = match self.body.form_admission() {
             Some(admission) => admission,
-            None => self.api.admitter.admit(0, caller.usage.as_ref())?,
+            None => self.admit(caller.usage.as_ref())?,
         };
+        self.body.set_unidentified(Scratch::default());
         let context = match &bucket {
             Some(_) if DEFERRED_AUTHORIZATION.contains(&operation) => RequestContext::default(),
             Some(bucket) => {
@@ -546,7 +569,9 @@ async fn check_document(
     operation: &str,
 ) -> Result<Option<Bytes>, S3Error> {
     let body = call.body.read(admission, limits::S3_DOCUMENT_BYTES_MAX).await?;
+    let decoding = Scratch::for_request(admission, 3 * body.len())?;
     let (decoded, trailers) = decode_chunks(&call.head.headers, &body)?.unzip();
+    drop(decoding);
     let body = decoded.clone().unwrap_or(body);
     verify_document(call, operation, &body, trailers.as_ref())?;
     // The limit is inclusive.
@@ -554,24 +579,22 @@ async fn check_document(
     if tags > limits::S3_DOCUMENT_TAGS_MAX {
         return Err(malformed_xml("the XML document has too many elements"));
     }
+    if tags > limits::S3_THROTTLED_TAGS_MIN {
+        admission.throttle().await;
+    }
+    call.body
+        .start_parsing(ParsedSize::of_s3_document(&body, tags).charge(admission)?);
     let document = std::str::from_utf8(&body).ok();
     let readable = document.and_then(xml::normalize_xml).unwrap_or_default();
-    // Escaping can grow text fivefold, and only the received bytes have been counted so far. The
-    // limit is inclusive.
+    // Escaping can grow text sixfold. The limit is inclusive.
     if readable.len() > limits::S3_DOCUMENT_BYTES_MAX {
         let detail =
             "the XML document is too large after expanding CDATA sections: split it into several requests";
         return Err(error(S3ErrorCode::EntityTooLarge, detail));
     }
-    if tags > limits::S3_THROTTLED_TAGS_MIN {
-        admission.throttle().await;
-    }
-    // The parsed document stays in memory while the request runs. Empty elements have one tag.
-    let elements = tags - body.windows(2).filter(|pair| pair == b"</").count();
-    let parsed_bytes =
-        readable.len() + decoded.as_ref().map_or(0, Bytes::len) + elements * limits::S3_ELEMENT_BYTES;
-    if parsed_bytes > 0 {
-        admission.count_body(parsed_bytes)?;
+    let rewritten_bytes = readable.len() + decoded.as_ref().map_or(0, Bytes::len);
+    if rewritten_bytes > 0 {
+        admission.count_body(rewritten_bytes)?;
     }
     if operation == "CreateBucket" {
         let text = if readable.is_empty() {

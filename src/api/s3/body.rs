@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use s3s::S3Error;
 
 use crate::admission::Admission;
+use crate::admission::scratch::Scratch;
 use crate::api::body::RequestBody;
 use crate::api::s3::call::Call;
 use crate::api::s3::chunked::{Framing, Reframer};
@@ -77,6 +78,11 @@ struct Shared {
     put_back: VecDeque<Bytes>,
     /// Admission permit that accounts for the file in a form upload. Held until the request ends.
     form_admission: Option<Admission>,
+    /// Charge for parsing before authentication. Any read releases it, because the client controls
+    /// how long a read takes.
+    unidentified: Scratch,
+    /// Charge for parsing the request document.
+    scratch: Scratch,
     /// Whether no read has started yet.
     is_untouched: bool,
     /// The admission permit that accounts for data buffered by s3s, and the bytes charged to it so
@@ -99,6 +105,22 @@ impl SharedBody {
             is_untouched: true,
             ..Shared::default()
         })))
+    }
+
+    /// Replaces the charge for parsing before authentication.
+    pub(super) fn set_unidentified(&self, scratch: Scratch) {
+        self.0.lock().unidentified = scratch;
+    }
+
+    /// Holds the charge for parsing the document until [`Self::finish_parsing`] is called or the
+    /// request ends.
+    pub(super) fn start_parsing(&self, scratch: Scratch) {
+        self.0.lock().scratch = scratch;
+    }
+
+    /// Releases the charge for parsing the document, before a long operation.
+    pub(super) fn finish_parsing(&self) {
+        self.0.lock().scratch = Scratch::default();
     }
 
     /// Charges bytes that s3s buffers from now on to `admission`.
@@ -137,6 +159,7 @@ impl SharedBody {
     fn take(&self) -> Option<Source> {
         let mut shared = self.0.lock();
         shared.is_untouched = false;
+        shared.unidentified = Scratch::default();
         shared.source.take()
     }
 

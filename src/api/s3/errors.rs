@@ -4,6 +4,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use s3s::{S3Error, S3ErrorCode};
 
+use crate::api::parsing;
 use crate::api::problem::{Code, Problem};
 use crate::api::redact::internal_details;
 use crate::model::errors::RegionError;
@@ -11,7 +12,7 @@ use crate::model::ids::NameError;
 
 /// Creates an S3 error. `detail` should state what failed, on which resource, and what to do next.
 pub(super) fn error(code: S3ErrorCode, detail: impl Into<String>) -> S3Error {
-    S3Error::with_message(code, detail.into())
+    S3Error::with_message(code, parsing::shorten(detail.into()))
 }
 
 pub(super) fn invalid_argument(detail: impl Into<String>) -> S3Error {

@@ -20,6 +20,7 @@ use s3s::{S3Error, S3ErrorCode, S3Result};
 use serde_json::Value;
 
 use crate::admission::Admission;
+use crate::api::parsing::{self, ParsedSize};
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::{error, invalid_argument, invalid_request};
 use crate::api::s3::guard;
@@ -90,6 +91,11 @@ pub(super) async fn read(call: &Call) -> S3Result<()> {
         if is_last || start.len() > 2 * parsed_bytes {
             parsed_bytes = start.len();
             if let Some(fields) = Fields::parse(&start) {
+                if let Some(connection) = connection.filter(|_| fields.len > limits::CONNECTION_FREE_BYTES) {
+                    connection.hold_large_head();
+                }
+                let sizes = fields.values.iter().map(|(name, value)| field_bytes(name, value));
+                call.charge_unidentified(sizes.sum())?;
                 let encoded = fields.prepare(call)?;
                 let file = start.split_off(fields.len);
                 call.body.put_back(encoded.into(), file.freeze());
@@ -122,7 +128,7 @@ pub(super) fn admit_file(call: &Call) -> S3Result<Admission> {
         ),
     };
     call.claim_connection(principal, usage)?;
-    Ok(call.api.admitter.admit(0, usage)?)
+    call.admit(usage)
 }
 
 /// The fields of a form upload, normalized to match what s3s checks against the POST policy. Names
@@ -130,6 +136,11 @@ pub(super) fn admit_file(call: &Call) -> S3Result<Admission> {
 pub(super) struct FormFields(BTreeMap<String, String>);
 
 impl FormFields {
+    /// Estimates the memory that this module and s3s need to parse the fields.
+    pub(super) fn parsed_bytes(&self) -> usize {
+        self.0.iter().map(|(name, value)| field_bytes(name, value)).sum()
+    }
+
     /// Returns the value of a field, or `None` if it is missing or empty.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.0
@@ -296,6 +307,16 @@ impl<'a> Fields<'a> {
         let fields: String = fields.collect::<Option<_>>()?;
         Some(format!("{fields}{boundary}\r\n{head}\"file\"\r\n\r\n"))
     }
+}
+
+/// Estimates the parsed size of one form field.
+fn field_bytes(name: &str, value: &str) -> usize {
+    let document = match name {
+        "policy" => ParsedSize::of_json(&STANDARD.decode(value).unwrap_or_default()),
+        "tagging" => ParsedSize::of_s3_document(value.as_bytes(), value.matches('<').count()),
+        _ => ParsedSize::default(),
+    };
+    parsing::text_bytes(name.as_bytes()) + parsing::text_bytes(value.as_bytes()) + document.total()
 }
 
 /// Returns whether a POST policy's expiration has no `T` between the date and the time. s3s accepts

@@ -207,6 +207,9 @@ pub(super) async fn handle(api: Arc<S3Api>, request: Request) -> Result<Response
 }
 
 async fn respond(call: &Arc<Call>) -> Response<Body> {
+    if let Err(error) = call.charge_unidentified(0) {
+        return errors::response(error);
+    }
     if let Some(gateway) = call.gateway()
         && let Err(error) = gateway.authenticate(call).await
     {

@@ -339,6 +339,7 @@ impl S3 for Operations {
     }
 
     async fn delete_objects(&self, request: Req<dto::DeleteObjectsInput>) -> Resp<dto::DeleteObjectsOutput> {
+        self.0.body.finish_parsing();
         bulk_delete::delete(&self.0, request.input).await
     }
 
@@ -408,6 +409,7 @@ impl S3 for Operations {
         &self,
         request: Req<dto::CompleteMultipartUploadInput>,
     ) -> Resp<dto::CompleteMultipartUploadOutput> {
+        self.0.body.finish_parsing();
         recover(&self.0, completion::complete(&self.0, request.input).await).await
     }
 

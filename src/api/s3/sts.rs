@@ -20,6 +20,7 @@ use s3s::{Body, HttpRequest, S3Error, S3ErrorCode, S3Request, S3Response, S3Resu
 use crate::admission::Admissions;
 use crate::api::audit::AuditedRequest;
 use crate::api::credentials::{self, Identity};
+use crate::api::parsing;
 use crate::api::responses;
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::{self, error};
@@ -57,6 +58,8 @@ pub(super) fn is_sts_request(call: &Call) -> bool {
 /// Handles an STS request.
 pub(super) async fn handle(call: &Arc<Call>) -> S3Result<Response<axum::body::Body>> {
     let body = read_body(call).await?;
+    // The parameters are cloned for each signature check.
+    call.charge_unidentified(2 * parsing::text_bytes(&body))?;
     let parameters = parameters(call.head.uri.query().unwrap_or_default(), &body)?;
     if parameters
         .get("Action")
@@ -136,8 +139,7 @@ async fn web_identity_key(
 
 async fn read_body(call: &Call) -> S3Result<Bytes> {
     guard::check(&call.head)?;
-    // Not charged to a client: the caller is still unknown, and the body limit is below the limit
-    // for a request head.
+    parsing::hold_unidentified_body(&call.head);
     let admission = Admissions::default().admit(0, None)?;
     let body = call.body.read(&admission, limits::TOKEN_BODY_BYTES_MAX).await;
     body.map_err(|err| match err.code() {

@@ -6,6 +6,7 @@ use s3s::S3Error;
 use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::api::s3::errors::internal;
+use crate::model::limits;
 
 /// Response extension that holds an XML body to send instead of the body that s3s serialized.
 #[derive(Clone)]
@@ -33,6 +34,8 @@ const CDATA_START: &str = "<![CDATA[";
 
 /// Rewrites an XML document so that s3s can parse it, or returns `None` if no change is needed. s3s
 /// does not support character references above U+FFFF, and drops `<![CDATA[…]]>` sections.
+///
+/// Stops once the result exceeds the size limit for documents. The caller must reject that result.
 pub(super) fn normalize_xml(document: &str) -> Option<String> {
     let is_xml = document
         .trim_start_matches('\u{feff}')
@@ -46,7 +49,12 @@ pub(super) fn normalize_xml(document: &str) -> Option<String> {
         // Leave an unterminated section for s3s to reject.
         let (text, after) = text.split_once("]]>")?;
         expand_char_refs(before, &mut output);
-        output.push_str(&escape(text));
+        for piece in text.split_inclusive(['<', '>', '&', '\'', '"']) {
+            output.push_str(&escape(piece));
+            if output.len() > limits::S3_DOCUMENT_BYTES_MAX {
+                return Some(output);
+            }
+        }
         rest = after;
     }
     expand_char_refs(rest, &mut output);

@@ -16,6 +16,12 @@ pub const BATCH_BODY_BYTES_MAX: usize = 6 * 1024 * 1024;
 pub const ADMITTED_REQUESTS_MAX: usize = 8192;
 /// Maximum total size of the buffered bodies of admitted requests.
 pub const ADMITTED_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// Maximum estimated memory for parsing one JSON body. Fits the largest valid batch. Together with
+/// the body, it also fits in a tenant's share of [`ADMITTED_BYTES_MAX`].
+pub const PARSED_BYTES_MAX: usize = 40 * 1024 * 1024;
+/// Maximum total memory for parsing requests that have not been authenticated yet. Fits three
+/// worst-case request heads, or hundreds of large tokens.
+pub const UNIDENTIFIED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum size of a request body that counts as small. The last quarter of [`ADMITTED_BYTES_MAX`]
 /// is reserved for small bodies, and [`ADMITTED_REQUESTS_MAX`] bounds their number. Most values fit
 /// in a small body.

@@ -16,11 +16,13 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use crate::admission::Admissions;
+use crate::admission::scratch::Scratch;
 use crate::api::body::RequestBody;
 use crate::api::endpoints::Handler::Auth;
 use crate::api::endpoints::Parameter::{Number, Text};
 use crate::api::endpoints::Verb::{Delete, Get, Post};
 use crate::api::endpoints::{Content, Endpoint, json};
+use crate::api::parsing::{self, ParsedSize};
 use crate::api::problem::HttpResult;
 use crate::api::{NativeApi, responses};
 use crate::model::access::Role;
@@ -148,10 +150,11 @@ pub(crate) async fn handle(
         body: Bytes::new(),
     };
     if let Some(payload) = endpoint.payload {
-        // Not charged to a client: the caller is still unknown, and the body limit is below the
-        // limit for a request head.
+        parsing::hold_unidentified_body(parts);
         let admission = Admissions::default().admit(0, None)?;
         request.body = body.read(&admission, payload.label, payload.bytes_max).await?;
     }
+    let parsed_bytes = parsing::head_bytes(parts) + ParsedSize::of_json(&request.body).total();
+    let _scratch = Scratch::for_unidentified(&api.data.admitter.admissions, parsed_bytes)?;
     handler(&request).await.map(responses::uncached)
 }

@@ -7,8 +7,10 @@ use axum::http::HeaderValue;
 use tokio::time::Instant;
 
 use crate::admission::Admission;
+use crate::admission::scratch::Scratch;
 use crate::api::headers::ATOLL_CONTEXT;
 use crate::api::http_request::HttpRequest;
+use crate::api::parsing::ParsedSize;
 use crate::api::path;
 use crate::api::problem::Problem;
 use crate::api::state::DataApi;
@@ -18,6 +20,7 @@ use crate::coordinator::retries::Retry;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use crate::model::ids::RegionId;
+use crate::model::limits;
 use crate::model::request::Request;
 
 /// Returns the data needed to recognize a retry of this request: the idempotency key, scoped to the
@@ -88,7 +91,17 @@ fn request_fingerprint(http: &HttpRequest<'_>, conditions: &ReadConditions) -> R
         parts.push(registers::content_type(http.headers)?.into_bytes().into());
         parts.push(http.body.as_ref().into());
     } else {
-        parts.push(canonical_json(http.body));
+        let tree_bytes = ParsedSize::of_json(http.body).total();
+        if tree_bytes > limits::PARSED_BYTES_MAX {
+            // The body is valid but too complex to canonicalize, so a retry must repeat its bytes.
+            parts.push(http.body.as_ref().into());
+        } else {
+            let scratch = http
+                .admission
+                .map(|admission| Scratch::for_request(admission, tree_bytes));
+            let _scratch = scratch.transpose()?;
+            parts.push(canonical_json(http.body));
+        }
     }
     let parts: Vec<&[u8]> = parts.iter().map(AsRef::as_ref).collect();
     Ok(Fingerprint::from_parts(&parts))

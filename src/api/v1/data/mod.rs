@@ -55,9 +55,11 @@ use axum::http::{HeaderValue, header};
 use bytes::Bytes;
 
 use crate::admission::Admission;
+use crate::admission::scratch::Scratch;
 use crate::api::body::RequestBody;
 use crate::api::endpoints::{Endpoint, Handler};
 use crate::api::http_request::HttpRequest;
+use crate::api::parsing;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
 use crate::api::state::DataApi;
@@ -94,7 +96,7 @@ pub(crate) async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut Req
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let mut response = match http.endpoint.handler {
         Handler::Namespaces(_, handle) | Handler::Feeds(_, handle) => {
-            let body = read_body(http, body, &admission).await?;
+            let (body, _scratch) = read_body(http, body, &admission).await?;
             let http = &HttpRequest {
                 body: &body,
                 admission: Some(&admission),
@@ -150,14 +152,17 @@ pub(crate) async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut Req
     responses::counted(response, &admission).await
 }
 
-/// Reads the request body. Returns an empty buffer if the endpoint takes no body.
+/// Reads the request body and charges its parsed size. Returns an empty buffer if the endpoint
+/// takes no body.
 async fn read_body(
     http: &HttpRequest<'_>,
     body: &mut RequestBody,
     admission: &Admission,
-) -> Result<Bytes, Problem> {
-    match http.endpoint.payload {
-        Some(payload) => body.read(admission, payload.label, payload.bytes_max).await,
-        None => Ok(Bytes::new()),
-    }
+) -> Result<(Bytes, Scratch), Problem> {
+    let Some(payload) = http.endpoint.payload else {
+        return Ok((Bytes::new(), Scratch::default()));
+    };
+    let bytes = body.read(admission, payload.label, payload.bytes_max).await?;
+    let scratch = parsing::charge_body(http.endpoint, &bytes, admission)?;
+    Ok((bytes, scratch))
 }

@@ -8,6 +8,7 @@ use serde_json::value::RawValue;
 
 use crate::api::body;
 use crate::api::http_request::HttpRequest;
+use crate::api::parsing;
 use crate::api::problem::Problem;
 use crate::api::v1::data::json_fields::JsonFields;
 use crate::model::hlc::WallTime;
@@ -133,7 +134,7 @@ pub(super) fn check_parsed<T>(entry: &RawValue, parsed: Result<T, serde_json::Er
     }
     parsed.map_err(|error| {
         // Strip the line and column, which are relative to the operation rather than the body.
-        let message = error.to_string();
+        let message = parsing::excerpt(&error);
         let message = message.split(" at line ").next().unwrap_or_default();
         Problem::invalid(format!("unexpected JSON: {message}"))
     })

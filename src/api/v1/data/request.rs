@@ -37,8 +37,12 @@ pub(super) async fn read(
     let mut data_headers = DataHeaders::parse(&api.sessions, http)?;
     data_headers.check_priority(api)?;
     // Read the whole body before starting the request timeout or waiting on anything else.
-    let body = read_body(http, body, admission).await?;
-    let http = &HttpRequest { body: &body, ..*http };
+    let (body, _scratch) = read_body(http, body, admission).await?;
+    let http = &HttpRequest {
+        body: &body,
+        admission: Some(admission),
+        ..*http
+    };
     let action = match http.endpoint.handler {
         Handler::Read(record_type, _) => read_action(http, namespace, record_type, target)?,
         _ => {

@@ -393,9 +393,9 @@ tests:
   - name: consumer stalled
     interval: 1m
     input_series:
-      - series: atoll_consumer_retained_bytes{consumer="feed/shop/indexer"}
+      - series: atoll_consumer_retained_bytes{consumer="feed"}
         values: "2000000x90"
-      - series: atoll_consumer_idle_seconds{consumer="feed/shop/indexer"}
+      - series: atoll_consumer_idle_seconds{consumer="feed"}
         values: "0+60x90"
       - series: atoll_consumer_retained_bytes{consumer="backup/idle"}
         values: "500x90"
@@ -406,15 +406,15 @@ tests:
       - eval_time: 70m
         alertname: AtollConsumerStalled
         exp_alerts:
-          - exp_labels: {severity: ticket, consumer: feed/shop/indexer}
+          - exp_labels: {severity: ticket, consumer: feed}
             exp_annotations:
-              summary: Consumer feed/shop/indexer is not keeping up with the log
+              summary: Consumer feed is not keeping up with the log
               runbook_url: docs/operations/alerts.md#atollconsumerstalled
 
   - name: consumer near the retention limit
     interval: 1m
     input_series:
-      - series: atoll_consumer_retained_bytes{node="us-east-1", consumer="feed/shop/indexer"}
+      - series: atoll_consumer_retained_bytes{node="us-east-1", consumer="feed"}
         values: "0+100000000x20"
       - series: atoll_consumer_retention_bytes{node="us-east-1"}
         values: "2147483648x20"
@@ -423,24 +423,24 @@ tests:
       - eval_time: 20m
         alertname: AtollConsumerStalled
         exp_alerts:
-          - exp_labels: {severity: ticket, consumer: feed/shop/indexer}
+          - exp_labels: {severity: ticket, consumer: feed}
             exp_annotations:
-              summary: Consumer feed/shop/indexer is not keeping up with the log
+              summary: Consumer feed is not keeping up with the log
               runbook_url: docs/operations/alerts.md#atollconsumerstalled
 
   - name: consumer invalidated
     interval: 1m
     input_series:
-      - series: atoll_consumer_invalidated{consumer="feed/shop/indexer"}
+      - series: atoll_consumer_invalidated{consumer="feed"}
         values: "1x90"
     alert_rule_test:
       - {eval_time: 3m, alertname: AtollConsumerInvalidated, exp_alerts: []}
       - eval_time: 10m
         alertname: AtollConsumerInvalidated
         exp_alerts:
-          - exp_labels: {severity: ticket, consumer: feed/shop/indexer}
+          - exp_labels: {severity: ticket, consumer: feed}
             exp_annotations:
-              summary: The log no longer has changes that consumer feed/shop/indexer has not read
+              summary: The log no longer has changes that consumer feed has not read
               runbook_url: docs/operations/alerts.md#atollconsumerinvalidated
 
   - name: sink lagging

@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::api::credentials::{self, Identity, Verified};
 use crate::api::endpoints::{Endpoint, Handler, RouteMatch};
 use crate::api::problem::{Code, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::server::{Encrypted, Owner};
 use crate::api::state::Security;
 use crate::api::{headers, path};
@@ -166,8 +167,11 @@ pub(crate) fn check_policies(
     caller: &Caller,
     (headers, extensions): (&HeaderMap, &Extensions),
 ) -> Result<Option<RequestContext>, Problem> {
-    // A feed includes objects, so bucket policies apply even to a key without a policy.
-    if caller.grant.policies.is_empty() && !matches!(endpoint.handler, Handler::Feeds(..)) {
+    // Bucket policies apply to the keys of objects even if the caller has no policy.
+    let lists_objects = endpoint.is_in_namespace()
+        && endpoint.reveals.lists_keys()
+        && !matches!(endpoint.handler, Handler::Read(..));
+    if caller.grant.policies.is_empty() && !lists_objects {
         return Ok(None);
     }
     let context = policy_context(headers, extensions);
@@ -180,6 +184,11 @@ pub(crate) fn check_policies(
         | Handler::Auth(..)
         | Handler::Probe(_) => {
             return Ok(Some(context));
+        }
+        Handler::Operators(..) if endpoint.reveals != Reveals::Nothing => {
+            let detail = "this request can reveal data of any namespace, which an access key with a \
+                 policy may not read: use a key without a policy";
+            return Err(Problem::new(Code::Forbidden, detail));
         }
         Handler::Operators(..) if endpoint.verb.writes() => Permission::ChangeCluster,
         Handler::Operators(..) => Permission::GetCluster,

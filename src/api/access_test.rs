@@ -222,19 +222,14 @@ fn documented_roles() -> BTreeMap<String, (Option<Role>, bool)> {
 async fn every_route_requires_its_documented_role() {
     let node = AuthServer::start(None).await;
     let acme = node.key("role=admin&tenant=acme").await;
-    // Include the tenant's name in its resources, so that leaks can be detected.
     let created = "POST /v1/cluster/keys?name=of-acme&role=reader";
     let created = node.send(&acme, created).await.expect(201).json();
-    for namespace in ["shop", "of-acme"] {
-        let target = format!("PUT /v1/data/{namespace}/registers/of-acme");
-        node.send(&acme, &target).await.expect(204);
-    }
     let other = node.key("role=admin&tenant=other").await;
     let callers = [
         (None, false, String::new()),
         (Some(Role::Reader), false, node.key("role=reader").await),
         (Some(Role::Writer), false, node.key("role=writer").await),
-        (Some(Role::Admin), true, other.clone()),
+        (Some(Role::Admin), true, other),
         (Some(Role::Admin), true, acme),
         (Some(Role::Admin), false, node.key("role=admin").await),
         (Some(Role::Admin), false, node.login.clone()),
@@ -271,13 +266,6 @@ async fn every_route_requires_its_documented_role() {
                 };
                 let rejected = Some(response.status.as_u16()).filter(|status| [401, 403].contains(status));
                 assert_eq!(rejected, expected, "{route} as {role:?}: {response:?}");
-                // Public routes are exempt, because the API documentation uses this name in an
-                // example.
-                let rendered = format!("{response:?}");
-                assert!(
-                    *key != other || needed.is_none() || !rendered.contains("acme"),
-                    "{rendered}"
-                );
             }
         }
     }

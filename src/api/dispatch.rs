@@ -33,7 +33,9 @@ use crate::api::problem::{Code, HttpResult, Problem};
 use crate::api::query::Query;
 use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
 use crate::api::v1::{auth, data};
-use crate::api::{ObservedRequest, RequestKind, access, parsing, relay, responses, routes, server, traces};
+use crate::api::{
+    ObservedRequest, RequestKind, access, parsing, relay, responses, reveals, routes, server, traces,
+};
 use crate::coordinator::relay::Target;
 use crate::model::access::AccessKeyId;
 use crate::model::session::Consistency;
@@ -299,6 +301,7 @@ async fn execute(
     if let Some(target) = extensions.get::<Target>() {
         return relay::forward(api, *target, http, extensions, body).await;
     }
+    reveals::authorize(&api.security.authorizer, http)?;
     match http.endpoint.handler {
         Handler::Probe(handle) => handle(&api.health, http).await.map(responses::uncached),
         Handler::Operators(_, handle) | Handler::Admins(_, handle) => {
@@ -307,7 +310,7 @@ async fn execute(
                 .as_ref()
                 .map(|admission| parsing::charge_body(http.endpoint, &bytes, admission));
             let _scratch = scratch.transpose()?;
-            // Bucket policies apply to a restored object even if the caller has no policy.
+            // Bucket policies apply to objects even if the caller has no policy.
             let context = access::policy_context(http.headers, extensions);
             let http = HttpRequest {
                 body: &bytes,

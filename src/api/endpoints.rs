@@ -11,6 +11,7 @@ use utoipa::openapi::{RefOr, Schema};
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
+use crate::api::reveals::Reveals;
 use crate::api::state::{ClusterApi, DataApi, HealthApi};
 use crate::api::v1::auth::AuthFn;
 use crate::api::v1::data::{BuildOperation, RenderRead};
@@ -76,8 +77,7 @@ pub(crate) enum Handler {
     /// A namespace request, with its audit action name. Subject to load shedding, like record
     /// requests. Low-priority requests (`Atoll-Priority`) are shed first.
     Namespaces(&'static str, HandlerFn<DataApi>),
-    /// Reads a change feed, manages its consumers, or searches a bucket. These handlers evaluate
-    /// bucket policies, so they always receive a policy context.
+    /// Reads a change feed, manages its consumers, or searches a bucket.
     Feeds(&'static str, HandlerFn<DataApi>),
     /// A cluster administration request, with its audit action name. Exempt from load shedding. The
     /// response is never cached.
@@ -176,6 +176,7 @@ pub(crate) struct Endpoint {
     pub(crate) param_count: usize,
     pub(crate) literals: [&'static str; 4],
     pub(crate) handler: Handler,
+    pub(crate) reveals: Reveals,
     /// OpenAPI description. The first line is the summary.
     pub(crate) description: &'static str,
     pub(crate) query: &'static [Parameter],
@@ -192,6 +193,7 @@ impl Endpoint {
         path: &'static str,
         description: &'static str,
         handler: Handler,
+        reveals: Reveals,
     ) -> Self {
         let (mut param_count, mut literals, mut rest, mut index) = (0, [""; 4], path, 0);
         while index < rest.len() {
@@ -213,6 +215,7 @@ impl Endpoint {
             param_count,
             literals,
             handler,
+            reveals,
             description,
             query: &[],
             headers: &[],

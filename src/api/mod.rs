@@ -8,6 +8,7 @@
 //! - `state`: the components that each API uses
 //! - `dispatch`: the request pipeline
 //! - `credentials`, `cookies` and `access`: authentication and authorization
+//! - `reveals`: the tenant data that each endpoint can reveal
 //! - `audit`: audit logging
 //! - `relay`: execution on another node (`Atoll-Target`)
 //! - `placements`: routing to the engine that stores a namespace
@@ -27,6 +28,8 @@ mod audit;
 #[cfg(test)]
 mod audit_test;
 mod body;
+#[cfg(test)]
+mod canaries_test;
 mod console;
 mod cookies;
 mod credentials;
@@ -58,6 +61,9 @@ pub(crate) mod query;
 mod redact;
 pub(crate) mod relay;
 mod responses;
+pub(crate) mod reveals;
+#[cfg(test)]
+mod route_table_test;
 pub(crate) mod routes;
 pub mod s3;
 pub mod server;

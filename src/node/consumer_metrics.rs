@@ -1,5 +1,6 @@
 //! Metrics for log consumers: change feeds, backups and sinks.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,15 +9,36 @@ use crate::node::metrics_page::{Page, label};
 use crate::node::wiring::handles::Handles;
 use crate::ports::clock::Clock as _;
 use crate::telemetry::counts::ByName;
+use crate::wire::consumer::ConsumerId;
+
+/// Groups consumers by metric label. Metrics are public, so all feed consumers share the label
+/// `feed`, which describes the consumer that retains the most and is invalidated if any is.
+fn by_label(statuses: &[ConsumerStatus]) -> BTreeMap<String, ConsumerStatus> {
+    let mut groups: BTreeMap<String, ConsumerStatus> = BTreeMap::new();
+    for status in statuses {
+        let name = match &status.id {
+            ConsumerId::Feed(..) => "feed".to_owned(),
+            id => id.to_string(),
+        };
+        let group = groups.entry(name).or_insert_with(|| status.clone());
+        group.is_invalidated |= status.is_invalidated;
+        if status.retained_bytes > group.retained_bytes {
+            group.retained_bytes = status.retained_bytes;
+            group.updated_at = status.updated_at;
+        }
+    }
+    groups
+}
 
 pub(super) fn render_consumers(page: &mut Page, node: &Handles) {
     page.help("Open change feeds")
         .gauge("feeds_open", node.partitions.watchers.feeds());
-    let (statuses, now) = (node.consumers.statuses(), node.clock.now());
+    let statuses = by_label(&node.consumers.statuses());
+    let now = node.clock.now();
     let samples = |value: &dyn Fn(&ConsumerStatus) -> u64| -> Vec<_> {
         statuses
             .iter()
-            .map(|status| (label("consumer", &status.id.to_string()), value(status)))
+            .map(|(name, status)| (label("consumer", name), value(status)))
             .collect()
     };
     page.help("Estimated size of the log entries that this node retains for a durable consumer")

@@ -75,6 +75,7 @@ mod targets;
 mod tenant_identity;
 mod tenant_jwt;
 mod tenant_quota;
+mod tenant_routes;
 mod tenant_sessions;
 mod tenant_tokens;
 mod traces;

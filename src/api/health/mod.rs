@@ -14,6 +14,7 @@ use crate::api::endpoints::Verb::Get;
 use crate::api::endpoints::{Content, Endpoint, Parameter, json};
 use crate::api::problem::HttpResult;
 use crate::api::responses;
+use crate::api::reveals::Reveals;
 use crate::api::state::HealthApi;
 
 const LEAVING: Parameter = Parameter::Text(
@@ -46,6 +47,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "/health/live",
         "Checks that the process is responsive.",
         Probe(|_, _| Box::pin(probes::live())),
+        Reveals::Nothing,
     )
     .responses(200, "The process is alive", json::<probes::Health>()),
     Endpoint::new(
@@ -53,6 +55,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "/health/ready",
         "Checks whether this node can serve requests.",
         Probe(|api, http| Box::pin(probes::probe(api, http, |health| health.ready))),
+        Reveals::Nothing,
     )
     .query(&[LEAVING])
     .responses(200, "The node can serve requests", json::<probes::Health>())
@@ -67,6 +70,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "/health/region",
         "Checks whether this region should receive traffic.",
         Probe(|api, http| Box::pin(probes::probe(api, http, |health| health.region_serves))),
+        Reveals::Nothing,
     )
     .query(&[LEAVING, DRAINED, REBUILDING, PARTIAL])
     .responses(200, "The region should receive traffic", json::<probes::Health>())
@@ -81,6 +85,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "/health/durability",
         "Checks the redundancy of this region's data. Intended for monitoring, not for load balancers.",
         Probe(|api, _| Box::pin(probes::durability(api))),
+        Reveals::Nothing,
     )
     .responses(200, "No data is at risk", json::<probes::DurabilityHealth>())
     .responses(
@@ -93,6 +98,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "/metrics",
         "Returns this node's Prometheus metrics.",
         Probe(|api, http| Box::pin(metrics::get(api, http.headers))),
+        Reveals::Nothing,
     )
     .headers(&[Parameter::Text(
         "Accept",
@@ -104,6 +110,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "/openapi.json",
         "Returns this OpenAPI document.",
         Probe(|api, _| Box::pin(document(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The OpenAPI document", Content::Other("application/json")),
 ];

@@ -28,7 +28,7 @@ use crate::api::s3::errors::{error, malformed_xml};
 use crate::api::s3::forms::FormFields;
 use crate::api::s3::headers::header_text;
 use crate::api::s3::permissions::{AccessAttempt, RequestedOperation, permission, set_upload_values};
-use crate::api::s3::{documents, guard, lock, tags, xml};
+use crate::api::s3::{documents, guard, lock, table, tags, xml};
 use crate::api::server;
 use crate::auth::audit::Call as AuditedCall;
 use crate::catalog::key_usage::KeyUsage;
@@ -234,6 +234,18 @@ impl Call {
             true => Ok(()),
             false => Err(self.denied(caller, &permission.to_string())),
         }
+    }
+
+    /// Checks that the caller may list the bucket if the configuration that it stores sends keys
+    /// elsewhere, as notifications and access logs do.
+    pub(super) fn authorize_configuration(&self, bucket: &OpenBucket) -> Result<(), S3Error> {
+        let mut listing = table::all().filter(|operation| operation.reveals.lists_keys());
+        if listing.any(|operation| operation.permission == bucket.context.permission) {
+            let mut context = bucket.context.clone();
+            context.values.push((ConditionKey::Prefix, String::new()));
+            self.require(Permission::ListBucket, (&bucket.name, None), &context)?;
+        }
+        Ok(())
     }
 
     /// Returns whether the caller has an optional permission, without auditing a denial.

@@ -146,6 +146,9 @@ impl Call {
         bucket: &OpenBucket,
         documents: BTreeMap<String, Option<String>>,
     ) -> Result<(), S3Error> {
+        if documents.values().any(Option::is_some) {
+            self.authorize_configuration(bucket)?;
+        }
         let change = BucketChange::Change {
             versioning: None,
             documents,

@@ -102,7 +102,7 @@ pub(super) fn presigned((id, secret): (&str, &str), target: &str, from: SystemTi
 /// Sends a request signed with an access key ID and secret. `hash` is the signed payload hash.
 ///
 /// The query must be canonical: sorted, with `=` after every parameter name.
-pub(super) async fn send_signed(
+pub(crate) async fn send_signed(
     node: &Assembly,
     (id, secret): (&str, &str),
     target: &str,
@@ -132,7 +132,7 @@ pub(super) async fn send_signed(
 }
 
 /// Builds a `multipart/form-data` body with the boundary `x`.
-pub(super) fn form(fields: &[(&str, &str)], file: &str) -> String {
+pub(crate) fn form(fields: &[(&str, &str)], file: &str) -> String {
     let part_header = |name: &str| format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"");
     let fields = fields
         .iter()

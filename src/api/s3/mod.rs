@@ -59,6 +59,7 @@ mod routing;
 pub(crate) mod state;
 mod storage_class;
 mod sts;
+pub(crate) mod table;
 mod tags;
 mod versions;
 mod xml;

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use s3s::dto;
 use s3s::{S3, S3ErrorCode, S3Request, S3Response, S3Result};
 
+use crate::api::reveals::Reveals;
 use crate::api::s3::access_log::configuration as logging;
 use crate::api::s3::call::Call;
 use crate::api::s3::documents::{self, Document};
@@ -14,10 +15,12 @@ use crate::api::s3::errors::error;
 use crate::api::s3::notifications;
 use crate::api::s3::retries::recover;
 use crate::api::s3::storage_class;
+use crate::api::s3::table::Operation;
 use crate::api::s3::{
     acl, attributes, buckets, bulk_delete, completion, copy, encryption, listing, lock, multipart,
     multipart_listing, objects, policy, reading, tags,
 };
+use crate::model::policy::Permission;
 
 type Req<T> = S3Request<T>;
 type Resp<T> = S3Result<S3Response<T>>;
@@ -25,409 +28,324 @@ type Resp<T> = S3Result<S3Response<T>>;
 /// The s3s `S3` implementation for one request.
 pub(super) struct Operations(pub(super) Arc<Call>);
 
-#[async_trait]
-impl S3 for Operations {
-    async fn create_bucket(&self, request: Req<dto::CreateBucketInput>) -> Resp<dto::CreateBucketOutput> {
-        buckets::create(&self.0, request.input).await
-    }
+/// Generates the handlers and their table entries together, so that no operation is undeclared.
+macro_rules! operations {
+    ($(
+        $name:ident $template:literal requires $permission:ident reveals $reveals:ident
+        $method:ident($input:ident) -> $output:ident |$call:pat_param, $request:pat_param| $body:expr;
+    )*) => {
+        pub(super) const HANDLED: &[Operation] = &[$(Operation {
+            name: stringify!($name),
+            request: $template,
+            permission: Some(Permission::$permission),
+            reveals: Reveals::$reveals,
+        },)*];
 
-    async fn delete_bucket(&self, _: Req<dto::DeleteBucketInput>) -> Resp<dto::DeleteBucketOutput> {
-        buckets::delete(&self.0).await
-    }
+        #[async_trait]
+        impl S3 for Operations {
+            $(async fn $method(&self, request: Req<dto::$input>) -> Resp<dto::$output> {
+                let $call = &self.0;
+                let $request = request;
+                $body
+            })*
+        }
+    };
+}
 
-    async fn head_bucket(&self, _: Req<dto::HeadBucketInput>) -> Resp<dto::HeadBucketOutput> {
-        buckets::head(&self.0).await
-    }
+operations! {
+    CreateBucket "PUT /{bucket}" requires CreateBucket reveals Nothing
+    create_bucket(CreateBucketInput) -> CreateBucketOutput
+        |call, request| buckets::create(call, request.input).await;
 
-    async fn list_buckets(&self, request: Req<dto::ListBucketsInput>) -> Resp<dto::ListBucketsOutput> {
-        buckets::list(&self.0, request.input).await
-    }
+    DeleteBucket "DELETE /{bucket}" requires DeleteBucket reveals Nothing
+    delete_bucket(DeleteBucketInput) -> DeleteBucketOutput
+        |call, _| buckets::delete(call).await;
 
-    async fn get_bucket_location(
-        &self,
-        _: Req<dto::GetBucketLocationInput>,
-    ) -> Resp<dto::GetBucketLocationOutput> {
-        buckets::location(&self.0).await
-    }
+    HeadBucket "HEAD /{bucket}" requires ListBucket reveals Settings
+    head_bucket(HeadBucketInput) -> HeadBucketOutput
+        |call, _| buckets::head(call).await;
 
-    async fn get_bucket_versioning(
-        &self,
-        _: Req<dto::GetBucketVersioningInput>,
-    ) -> Resp<dto::GetBucketVersioningOutput> {
-        buckets::versioning(&self.0).await
-    }
+    ListBuckets "GET /" requires ListAllMyBuckets reveals Settings
+    list_buckets(ListBucketsInput) -> ListBucketsOutput
+        |call, request| buckets::list(call, request.input).await;
 
-    async fn put_bucket_versioning(
-        &self,
-        request: Req<dto::PutBucketVersioningInput>,
-    ) -> Resp<dto::PutBucketVersioningOutput> {
-        buckets::set_versioning(&self.0, request.input).await
-    }
+    GetBucketLocation "GET /{bucket}?location" requires GetBucketLocation reveals Settings
+    get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput
+        |call, _| buckets::location(call).await;
 
-    async fn get_bucket_logging(
-        &self,
-        _: Req<dto::GetBucketLoggingInput>,
-    ) -> Resp<dto::GetBucketLoggingOutput> {
-        logging::get(&self.0).await
-    }
+    GetBucketVersioning "GET /{bucket}?versioning" requires GetBucketVersioning reveals Settings
+    get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput
+        |call, _| buckets::versioning(call).await;
 
-    async fn put_bucket_logging(
-        &self,
-        request: Req<dto::PutBucketLoggingInput>,
-    ) -> Resp<dto::PutBucketLoggingOutput> {
-        logging::set(&self.0, request.input.bucket_logging_status).await
-    }
+    PutBucketVersioning "PUT /{bucket}?versioning" requires PutBucketVersioning reveals Nothing
+    put_bucket_versioning(PutBucketVersioningInput) -> PutBucketVersioningOutput
+        |call, request| buckets::set_versioning(call, request.input).await;
 
-    async fn get_bucket_notification_configuration(
-        &self,
-        _: Req<dto::GetBucketNotificationConfigurationInput>,
-    ) -> Resp<dto::GetBucketNotificationConfigurationOutput> {
-        notifications::get(&self.0).await
-    }
+    GetBucketLogging "GET /{bucket}?logging" requires GetBucketLogging reveals Settings
+    get_bucket_logging(GetBucketLoggingInput) -> GetBucketLoggingOutput
+        |call, _| logging::get(call).await;
 
-    async fn put_bucket_notification_configuration(
-        &self,
-        request: Req<dto::PutBucketNotificationConfigurationInput>,
-    ) -> Resp<dto::PutBucketNotificationConfigurationOutput> {
-        notifications::set(&self.0, request.input.notification_configuration).await
-    }
+    PutBucketLogging "PUT /{bucket}?logging" requires PutBucketLogging reveals Names
+    put_bucket_logging(PutBucketLoggingInput) -> PutBucketLoggingOutput
+        |call, request| logging::set(call, request.input.bucket_logging_status).await;
 
-    async fn get_bucket_cors(&self, _: Req<dto::GetBucketCorsInput>) -> Resp<dto::GetBucketCorsOutput> {
-        documents::cors(&self.0).await
-    }
+    GetBucketNotificationConfiguration "GET /{bucket}?notification"
+        requires GetBucketNotification reveals Settings
+    get_bucket_notification_configuration(GetBucketNotificationConfigurationInput)
+        -> GetBucketNotificationConfigurationOutput
+        |call, _| notifications::get(call).await;
 
-    async fn put_bucket_cors(&self, request: Req<dto::PutBucketCorsInput>) -> Resp<dto::PutBucketCorsOutput> {
-        documents::set_cors(&self.0, request.input.cors_configuration).await
-    }
+    PutBucketNotificationConfiguration "PUT /{bucket}?notification"
+        requires PutBucketNotification reveals Names
+    put_bucket_notification_configuration(PutBucketNotificationConfigurationInput)
+        -> PutBucketNotificationConfigurationOutput
+        |call, request| notifications::set(call, request.input.notification_configuration).await;
 
-    async fn delete_bucket_cors(
-        &self,
-        _: Req<dto::DeleteBucketCorsInput>,
-    ) -> Resp<dto::DeleteBucketCorsOutput> {
-        self.0.remove(Document::Cors).await
-    }
+    GetBucketCors "GET /{bucket}?cors" requires GetBucketCORS reveals Settings
+    get_bucket_cors(GetBucketCorsInput) -> GetBucketCorsOutput
+        |call, _| documents::cors(call).await;
 
-    async fn get_bucket_lifecycle_configuration(
-        &self,
-        _: Req<dto::GetBucketLifecycleConfigurationInput>,
-    ) -> Resp<dto::GetBucketLifecycleConfigurationOutput> {
-        documents::lifecycle(&self.0).await
-    }
+    PutBucketCors "PUT /{bucket}?cors" requires PutBucketCORS reveals Nothing
+    put_bucket_cors(PutBucketCorsInput) -> PutBucketCorsOutput
+        |call, request| documents::set_cors(call, request.input.cors_configuration).await;
 
-    async fn put_bucket_lifecycle_configuration(
-        &self,
-        request: Req<dto::PutBucketLifecycleConfigurationInput>,
-    ) -> Resp<dto::PutBucketLifecycleConfigurationOutput> {
-        documents::set_lifecycle(&self.0, request.input).await
-    }
+    DeleteBucketCors "DELETE /{bucket}?cors" requires PutBucketCORS reveals Nothing
+    delete_bucket_cors(DeleteBucketCorsInput) -> DeleteBucketCorsOutput
+        |call, _| call.remove(Document::Cors).await;
 
-    async fn delete_bucket_lifecycle(
-        &self,
-        _: Req<dto::DeleteBucketLifecycleInput>,
-    ) -> Resp<dto::DeleteBucketLifecycleOutput> {
-        self.0.remove(Document::Lifecycle).await
-    }
+    GetBucketLifecycleConfiguration "GET /{bucket}?lifecycle"
+        requires GetLifecycleConfiguration reveals Settings
+    get_bucket_lifecycle_configuration(GetBucketLifecycleConfigurationInput)
+        -> GetBucketLifecycleConfigurationOutput
+        |call, _| documents::lifecycle(call).await;
 
-    async fn get_bucket_tagging(
-        &self,
-        _: Req<dto::GetBucketTaggingInput>,
-    ) -> Resp<dto::GetBucketTaggingOutput> {
-        documents::tagging(&self.0).await
-    }
+    PutBucketLifecycleConfiguration "PUT /{bucket}?lifecycle"
+        requires PutLifecycleConfiguration reveals Nothing
+    put_bucket_lifecycle_configuration(PutBucketLifecycleConfigurationInput)
+        -> PutBucketLifecycleConfigurationOutput
+        |call, request| documents::set_lifecycle(call, request.input).await;
 
-    async fn put_bucket_tagging(
-        &self,
-        request: Req<dto::PutBucketTaggingInput>,
-    ) -> Resp<dto::PutBucketTaggingOutput> {
-        documents::set_tagging(&self.0, request.input.tagging).await
-    }
+    DeleteBucketLifecycle "DELETE /{bucket}?lifecycle" requires PutLifecycleConfiguration reveals Nothing
+    delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput
+        |call, _| call.remove(Document::Lifecycle).await;
 
-    async fn delete_bucket_tagging(
-        &self,
-        _: Req<dto::DeleteBucketTaggingInput>,
-    ) -> Resp<dto::DeleteBucketTaggingOutput> {
-        self.0.remove(Document::Tags).await
-    }
+    GetBucketTagging "GET /{bucket}?tagging" requires GetBucketTagging reveals Settings
+    get_bucket_tagging(GetBucketTaggingInput) -> GetBucketTaggingOutput
+        |call, _| documents::tagging(call).await;
 
-    async fn get_bucket_policy(&self, _: Req<dto::GetBucketPolicyInput>) -> Resp<dto::GetBucketPolicyOutput> {
-        policy::bucket_policy(&self.0).await
-    }
+    PutBucketTagging "PUT /{bucket}?tagging" requires PutBucketTagging reveals Nothing
+    put_bucket_tagging(PutBucketTaggingInput) -> PutBucketTaggingOutput
+        |call, request| documents::set_tagging(call, request.input.tagging).await;
 
-    async fn put_bucket_policy(
-        &self,
-        request: Req<dto::PutBucketPolicyInput>,
-    ) -> Resp<dto::PutBucketPolicyOutput> {
-        policy::set_policy(&self.0, request.input.policy).await
-    }
+    DeleteBucketTagging "DELETE /{bucket}?tagging" requires PutBucketTagging reveals Nothing
+    delete_bucket_tagging(DeleteBucketTaggingInput) -> DeleteBucketTaggingOutput
+        |call, _| call.remove(Document::Tags).await;
 
-    async fn delete_bucket_policy(
-        &self,
-        _: Req<dto::DeleteBucketPolicyInput>,
-    ) -> Resp<dto::DeleteBucketPolicyOutput> {
-        self.0.remove(Document::Policy).await
-    }
+    GetBucketPolicy "GET /{bucket}?policy" requires GetBucketPolicy reveals Settings
+    get_bucket_policy(GetBucketPolicyInput) -> GetBucketPolicyOutput
+        |call, _| policy::bucket_policy(call).await;
 
-    async fn get_bucket_policy_status(
-        &self,
-        _: Req<dto::GetBucketPolicyStatusInput>,
-    ) -> Resp<dto::GetBucketPolicyStatusOutput> {
-        policy::policy_status(&self.0).await
-    }
+    PutBucketPolicy "PUT /{bucket}?policy" requires PutBucketPolicy reveals Nothing
+    put_bucket_policy(PutBucketPolicyInput) -> PutBucketPolicyOutput
+        |call, request| policy::set_policy(call, request.input.policy).await;
 
-    async fn get_bucket_ownership_controls(
-        &self,
-        _: Req<dto::GetBucketOwnershipControlsInput>,
-    ) -> Resp<dto::GetBucketOwnershipControlsOutput> {
-        acl::ownership(&self.0).await
-    }
+    DeleteBucketPolicy "DELETE /{bucket}?policy" requires DeleteBucketPolicy reveals Nothing
+    delete_bucket_policy(DeleteBucketPolicyInput) -> DeleteBucketPolicyOutput
+        |call, _| call.remove(Document::Policy).await;
 
-    async fn put_bucket_ownership_controls(
-        &self,
-        request: Req<dto::PutBucketOwnershipControlsInput>,
-    ) -> Resp<dto::PutBucketOwnershipControlsOutput> {
-        acl::set_ownership(&self.0, &request.input.ownership_controls).await
-    }
+    GetBucketPolicyStatus "GET /{bucket}?policyStatus" requires GetBucketPolicyStatus reveals Settings
+    get_bucket_policy_status(GetBucketPolicyStatusInput) -> GetBucketPolicyStatusOutput
+        |call, _| policy::policy_status(call).await;
 
-    async fn delete_bucket_ownership_controls(
-        &self,
-        _: Req<dto::DeleteBucketOwnershipControlsInput>,
-    ) -> Resp<dto::DeleteBucketOwnershipControlsOutput> {
-        self.0.remove(Document::Ownership).await
-    }
+    GetBucketOwnershipControls "GET /{bucket}?ownershipControls"
+        requires GetBucketOwnershipControls reveals Settings
+    get_bucket_ownership_controls(GetBucketOwnershipControlsInput) -> GetBucketOwnershipControlsOutput
+        |call, _| acl::ownership(call).await;
 
-    async fn get_public_access_block(
-        &self,
-        _: Req<dto::GetPublicAccessBlockInput>,
-    ) -> Resp<dto::GetPublicAccessBlockOutput> {
-        acl::public_access_block(&self.0).await
-    }
+    PutBucketOwnershipControls "PUT /{bucket}?ownershipControls"
+        requires PutBucketOwnershipControls reveals Nothing
+    put_bucket_ownership_controls(PutBucketOwnershipControlsInput) -> PutBucketOwnershipControlsOutput
+        |call, request| acl::set_ownership(call, &request.input.ownership_controls).await;
 
-    async fn put_public_access_block(
-        &self,
-        request: Req<dto::PutPublicAccessBlockInput>,
-    ) -> Resp<dto::PutPublicAccessBlockOutput> {
-        acl::set_public_access_block(&self.0, &request.input.public_access_block_configuration).await
-    }
+    DeleteBucketOwnershipControls "DELETE /{bucket}?ownershipControls"
+        requires PutBucketOwnershipControls reveals Nothing
+    delete_bucket_ownership_controls(DeleteBucketOwnershipControlsInput)
+        -> DeleteBucketOwnershipControlsOutput
+        |call, _| call.remove(Document::Ownership).await;
 
-    async fn delete_public_access_block(
-        &self,
-        _: Req<dto::DeletePublicAccessBlockInput>,
-    ) -> Resp<dto::DeletePublicAccessBlockOutput> {
-        self.0.remove(Document::PublicAccessBlock).await
-    }
+    GetPublicAccessBlock "GET /{bucket}?publicAccessBlock"
+        requires GetBucketPublicAccessBlock reveals Settings
+    get_public_access_block(GetPublicAccessBlockInput) -> GetPublicAccessBlockOutput
+        |call, _| acl::public_access_block(call).await;
 
-    async fn get_bucket_acl(&self, _: Req<dto::GetBucketAclInput>) -> Resp<dto::GetBucketAclOutput> {
-        acl::get(&self.0).await
-    }
+    PutPublicAccessBlock "PUT /{bucket}?publicAccessBlock"
+        requires PutBucketPublicAccessBlock reveals Nothing
+    put_public_access_block(PutPublicAccessBlockInput) -> PutPublicAccessBlockOutput
+        |call, request|
+            acl::set_public_access_block(call, &request.input.public_access_block_configuration).await;
 
-    async fn put_bucket_acl(&self, request: Req<dto::PutBucketAclInput>) -> Resp<dto::PutBucketAclOutput> {
-        acl::set(&self.0, request.input.access_control_policy).await
-    }
+    DeletePublicAccessBlock "DELETE /{bucket}?publicAccessBlock"
+        requires PutBucketPublicAccessBlock reveals Nothing
+    delete_public_access_block(DeletePublicAccessBlockInput) -> DeletePublicAccessBlockOutput
+        |call, _| call.remove(Document::PublicAccessBlock).await;
 
-    async fn get_object_acl(&self, request: Req<dto::GetObjectAclInput>) -> Resp<dto::GetObjectAclOutput> {
-        acl::get_object_acl(&self.0, request.input).await
-    }
+    GetBucketAcl "GET /{bucket}?acl" requires GetBucketAcl reveals Settings
+    get_bucket_acl(GetBucketAclInput) -> GetBucketAclOutput
+        |call, _| acl::get(call).await;
 
-    async fn put_object_acl(&self, request: Req<dto::PutObjectAclInput>) -> Resp<dto::PutObjectAclOutput> {
-        recover(&self.0, acl::set_object_acl(&self.0, request.input).await).await
-    }
+    PutBucketAcl "PUT /{bucket}?acl" requires PutBucketAcl reveals Nothing
+    put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput
+        |call, request| acl::set(call, request.input.access_control_policy).await;
 
-    async fn get_bucket_encryption(
-        &self,
-        _: Req<dto::GetBucketEncryptionInput>,
-    ) -> Resp<dto::GetBucketEncryptionOutput> {
-        encryption::bucket_default(&self.0).await
-    }
+    GetObjectAcl "GET /{bucket}/{key}?acl" requires GetObjectAcl reveals Addressed
+    get_object_acl(GetObjectAclInput) -> GetObjectAclOutput
+        |call, request| acl::get_object_acl(call, request.input).await;
 
-    async fn put_bucket_encryption(
-        &self,
-        request: Req<dto::PutBucketEncryptionInput>,
-    ) -> Resp<dto::PutBucketEncryptionOutput> {
-        encryption::set_bucket_default(&self.0, &request.input.server_side_encryption_configuration).await
-    }
+    PutObjectAcl "PUT /{bucket}/{key}?acl" requires PutObjectAcl reveals Addressed
+    put_object_acl(PutObjectAclInput) -> PutObjectAclOutput
+        |call, request| recover(call, acl::set_object_acl(call, request.input).await).await;
 
-    async fn delete_bucket_encryption(
-        &self,
-        _: Req<dto::DeleteBucketEncryptionInput>,
-    ) -> Resp<dto::DeleteBucketEncryptionOutput> {
-        self.0.remove(Document::Encryption).await
-    }
+    GetBucketEncryption "GET /{bucket}?encryption" requires GetEncryptionConfiguration reveals Settings
+    get_bucket_encryption(GetBucketEncryptionInput) -> GetBucketEncryptionOutput
+        |call, _| encryption::bucket_default(call).await;
 
-    async fn get_bucket_website(
-        &self,
-        _: Req<dto::GetBucketWebsiteInput>,
-    ) -> Resp<dto::GetBucketWebsiteOutput> {
-        Err(error(
+    PutBucketEncryption "PUT /{bucket}?encryption" requires PutEncryptionConfiguration reveals Nothing
+    put_bucket_encryption(PutBucketEncryptionInput) -> PutBucketEncryptionOutput
+        |call, request|
+            encryption::set_bucket_default(call, &request.input.server_side_encryption_configuration).await;
+
+    DeleteBucketEncryption "DELETE /{bucket}?encryption" requires PutEncryptionConfiguration reveals Nothing
+    delete_bucket_encryption(DeleteBucketEncryptionInput) -> DeleteBucketEncryptionOutput
+        |call, _| call.remove(Document::Encryption).await;
+
+    GetBucketWebsite "GET /{bucket}?website" requires GetBucketVersioning reveals Settings
+    get_bucket_website(GetBucketWebsiteInput) -> GetBucketWebsiteOutput
+        |_, _| Err(error(
             S3ErrorCode::NoSuchWebsiteConfiguration,
             "the bucket has no website configuration",
-        ))
-    }
+        ));
 
-    async fn get_bucket_replication(
-        &self,
-        _: Req<dto::GetBucketReplicationInput>,
-    ) -> Resp<dto::GetBucketReplicationOutput> {
-        Err(error(
+    GetBucketReplication "GET /{bucket}?replication" requires GetBucketVersioning reveals Settings
+    get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput
+        |_, _| Err(error(
             S3ErrorCode::ReplicationConfigurationNotFoundError,
             "the bucket has no replication configuration: all buckets are replicated to all regions",
-        ))
-    }
+        ));
 
-    async fn get_object_lock_configuration(
-        &self,
-        _: Req<dto::GetObjectLockConfigurationInput>,
-    ) -> Resp<dto::GetObjectLockConfigurationOutput> {
-        lock::configuration(&self.0).await
-    }
+    GetObjectLockConfiguration "GET /{bucket}?object-lock"
+        requires GetBucketObjectLockConfiguration reveals Settings
+    get_object_lock_configuration(GetObjectLockConfigurationInput) -> GetObjectLockConfigurationOutput
+        |call, _| lock::configuration(call).await;
 
-    async fn put_object_lock_configuration(
-        &self,
-        request: Req<dto::PutObjectLockConfigurationInput>,
-    ) -> Resp<dto::PutObjectLockConfigurationOutput> {
-        lock::set_configuration(&self.0, request.input.object_lock_configuration).await
-    }
+    PutObjectLockConfiguration "PUT /{bucket}?object-lock"
+        requires PutBucketObjectLockConfiguration reveals Nothing
+    put_object_lock_configuration(PutObjectLockConfigurationInput) -> PutObjectLockConfigurationOutput
+        |call, request| lock::set_configuration(call, request.input.object_lock_configuration).await;
 
-    async fn get_object_retention(
-        &self,
-        request: Req<dto::GetObjectRetentionInput>,
-    ) -> Resp<dto::GetObjectRetentionOutput> {
-        lock::retention(&self.0, request.input).await
-    }
+    GetObjectRetention "GET /{bucket}/{key}?retention" requires GetObjectRetention reveals Addressed
+    get_object_retention(GetObjectRetentionInput) -> GetObjectRetentionOutput
+        |call, request| lock::retention(call, request.input).await;
 
-    async fn put_object_retention(
-        &self,
-        request: Req<dto::PutObjectRetentionInput>,
-    ) -> Resp<dto::PutObjectRetentionOutput> {
-        recover(&self.0, lock::set_retention(&self.0, request.input).await).await
-    }
+    PutObjectRetention "PUT /{bucket}/{key}?retention" requires PutObjectRetention reveals Addressed
+    put_object_retention(PutObjectRetentionInput) -> PutObjectRetentionOutput
+        |call, request| recover(call, lock::set_retention(call, request.input).await).await;
 
-    async fn get_object_legal_hold(
-        &self,
-        request: Req<dto::GetObjectLegalHoldInput>,
-    ) -> Resp<dto::GetObjectLegalHoldOutput> {
-        lock::legal_hold(&self.0, request.input).await
-    }
+    GetObjectLegalHold "GET /{bucket}/{key}?legal-hold" requires GetObjectLegalHold reveals Addressed
+    get_object_legal_hold(GetObjectLegalHoldInput) -> GetObjectLegalHoldOutput
+        |call, request| lock::legal_hold(call, request.input).await;
 
-    async fn put_object_legal_hold(
-        &self,
-        request: Req<dto::PutObjectLegalHoldInput>,
-    ) -> Resp<dto::PutObjectLegalHoldOutput> {
-        recover(&self.0, lock::set_legal_hold(&self.0, request.input).await).await
-    }
+    PutObjectLegalHold "PUT /{bucket}/{key}?legal-hold" requires PutObjectLegalHold reveals Addressed
+    put_object_legal_hold(PutObjectLegalHoldInput) -> PutObjectLegalHoldOutput
+        |call, request| recover(call, lock::set_legal_hold(call, request.input).await).await;
 
-    async fn put_object(&self, request: Req<dto::PutObjectInput>) -> Resp<dto::PutObjectOutput> {
-        recover(&self.0, objects::put(&self.0, request).await).await
-    }
+    PutObject "PUT /{bucket}/{key}" requires PutObject reveals Addressed
+    put_object(PutObjectInput) -> PutObjectOutput
+        |call, request| recover(call, objects::put(call, request).await).await;
 
-    async fn get_object(&self, request: Req<dto::GetObjectInput>) -> Resp<dto::GetObjectOutput> {
-        reading::get(&self.0, request.input).await
-    }
+    GetObject "GET /{bucket}/{key}" requires GetObject reveals Addressed
+    get_object(GetObjectInput) -> GetObjectOutput
+        |call, request| reading::get(call, request.input).await;
 
-    async fn head_object(&self, request: Req<dto::HeadObjectInput>) -> Resp<dto::HeadObjectOutput> {
-        reading::head(&self.0, request.input).await
-    }
+    HeadObject "HEAD /{bucket}/{key}" requires GetObject reveals Addressed
+    head_object(HeadObjectInput) -> HeadObjectOutput
+        |call, request| reading::head(call, request.input).await;
 
-    async fn get_object_attributes(
-        &self,
-        request: Req<dto::GetObjectAttributesInput>,
-    ) -> Resp<dto::GetObjectAttributesOutput> {
-        attributes::get(&self.0, request.input).await
-    }
+    GetObjectAttributes "GET /{bucket}/{key}?attributes" requires GetObjectAttributes reveals Addressed
+    get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput
+        |call, request| attributes::get(call, request.input).await;
 
-    async fn delete_object(&self, request: Req<dto::DeleteObjectInput>) -> Resp<dto::DeleteObjectOutput> {
-        objects::delete(&self.0, request.input).await
-    }
+    DeleteObject "DELETE /{bucket}/{key}" requires DeleteObject reveals Addressed
+    delete_object(DeleteObjectInput) -> DeleteObjectOutput
+        |call, request| objects::delete(call, request.input).await;
 
-    async fn delete_objects(&self, request: Req<dto::DeleteObjectsInput>) -> Resp<dto::DeleteObjectsOutput> {
-        self.0.body.finish_parsing();
-        bulk_delete::delete(&self.0, request.input).await
-    }
+    DeleteObjects "POST /{bucket}?delete" requires DeleteObject reveals Addressed
+    delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput
+        |call, request| {
+            call.body.finish_parsing();
+            bulk_delete::delete(call, request.input).await
+        };
 
-    async fn copy_object(&self, request: Req<dto::CopyObjectInput>) -> Resp<dto::CopyObjectOutput> {
-        recover(&self.0, copy::copy(&self.0, request).await).await
-    }
+    CopyObject "PUT /{bucket}/{key}" requires PutObject reveals Addressed
+    copy_object(CopyObjectInput) -> CopyObjectOutput
+        |call, request| recover(call, copy::copy(call, request).await).await;
 
-    async fn list_objects(&self, request: Req<dto::ListObjectsInput>) -> Resp<dto::ListObjectsOutput> {
-        listing::v1(&self.0, request.input).await
-    }
+    ListObjects "GET /{bucket}" requires ListBucket reveals Names
+    list_objects(ListObjectsInput) -> ListObjectsOutput
+        |call, request| listing::v1(call, request.input).await;
 
-    async fn list_objects_v2(&self, request: Req<dto::ListObjectsV2Input>) -> Resp<dto::ListObjectsV2Output> {
-        listing::v2(&self.0, request.input).await
-    }
+    ListObjectsV2 "GET /{bucket}?list-type=2" requires ListBucket reveals Names
+    list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output
+        |call, request| listing::v2(call, request.input).await;
 
-    async fn list_object_versions(
-        &self,
-        request: Req<dto::ListObjectVersionsInput>,
-    ) -> Resp<dto::ListObjectVersionsOutput> {
-        listing::versions(&self.0, request.input).await
-    }
+    ListObjectVersions "GET /{bucket}?versions" requires ListBucketVersions reveals Names
+    list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput
+        |call, request| listing::versions(call, request.input).await;
 
-    async fn get_object_tagging(
-        &self,
-        request: Req<dto::GetObjectTaggingInput>,
-    ) -> Resp<dto::GetObjectTaggingOutput> {
-        tags::get(&self.0, request.input).await
-    }
+    GetObjectTagging "GET /{bucket}/{key}?tagging" requires GetObjectTagging reveals Addressed
+    get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput
+        |call, request| tags::get(call, request.input).await;
 
-    async fn restore_object(&self, request: Req<dto::RestoreObjectInput>) -> Resp<dto::RestoreObjectOutput> {
-        recover(&self.0, storage_class::restore(&self.0, request.input).await).await
-    }
+    RestoreObject "POST /{bucket}/{key}?restore" requires RestoreObject reveals Addressed
+    restore_object(RestoreObjectInput) -> RestoreObjectOutput
+        |call, request| recover(call, storage_class::restore(call, request.input).await).await;
 
-    async fn put_object_tagging(
-        &self,
-        request: Req<dto::PutObjectTaggingInput>,
-    ) -> Resp<dto::PutObjectTaggingOutput> {
-        recover(&self.0, tags::put(&self.0, request.input).await).await
-    }
+    PutObjectTagging "PUT /{bucket}/{key}?tagging" requires PutObjectTagging reveals Addressed
+    put_object_tagging(PutObjectTaggingInput) -> PutObjectTaggingOutput
+        |call, request| recover(call, tags::put(call, request.input).await).await;
 
-    async fn delete_object_tagging(
-        &self,
-        request: Req<dto::DeleteObjectTaggingInput>,
-    ) -> Resp<dto::DeleteObjectTaggingOutput> {
-        recover(&self.0, tags::delete(&self.0, request.input).await).await
-    }
+    DeleteObjectTagging "DELETE /{bucket}/{key}?tagging" requires DeleteObjectTagging reveals Addressed
+    delete_object_tagging(DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput
+        |call, request| recover(call, tags::delete(call, request.input).await).await;
 
-    async fn create_multipart_upload(
-        &self,
-        request: Req<dto::CreateMultipartUploadInput>,
-    ) -> Resp<dto::CreateMultipartUploadOutput> {
-        recover(&self.0, multipart::create(&self.0, request).await).await
-    }
+    CreateMultipartUpload "POST /{bucket}/{key}?uploads" requires PutObject reveals Addressed
+    create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput
+        |call, request| recover(call, multipart::create(call, request).await).await;
 
-    async fn upload_part(&self, request: Req<dto::UploadPartInput>) -> Resp<dto::UploadPartOutput> {
-        recover(&self.0, multipart::upload(&self.0, request).await).await
-    }
+    UploadPart "PUT /{bucket}/{key}?partNumber=1&uploadId={upload}" requires PutObject reveals Addressed
+    upload_part(UploadPartInput) -> UploadPartOutput
+        |call, request| recover(call, multipart::upload(call, request).await).await;
 
-    async fn upload_part_copy(
-        &self,
-        request: Req<dto::UploadPartCopyInput>,
-    ) -> Resp<dto::UploadPartCopyOutput> {
-        recover(&self.0, multipart::upload_copy(&self.0, request).await).await
-    }
+    UploadPartCopy "PUT /{bucket}/{key}?partNumber=1&uploadId={upload}" requires PutObject reveals Addressed
+    upload_part_copy(UploadPartCopyInput) -> UploadPartCopyOutput
+        |call, request| recover(call, multipart::upload_copy(call, request).await).await;
 
-    async fn complete_multipart_upload(
-        &self,
-        request: Req<dto::CompleteMultipartUploadInput>,
-    ) -> Resp<dto::CompleteMultipartUploadOutput> {
-        self.0.body.finish_parsing();
-        recover(&self.0, completion::complete(&self.0, request.input).await).await
-    }
+    CompleteMultipartUpload "POST /{bucket}/{key}?uploadId={upload}" requires PutObject reveals Addressed
+    complete_multipart_upload(CompleteMultipartUploadInput) -> CompleteMultipartUploadOutput
+        |call, request| {
+            call.body.finish_parsing();
+            recover(call, completion::complete(call, request.input).await).await
+        };
 
-    async fn abort_multipart_upload(
-        &self,
-        request: Req<dto::AbortMultipartUploadInput>,
-    ) -> Resp<dto::AbortMultipartUploadOutput> {
-        recover(&self.0, completion::abort(&self.0, request.input).await).await
-    }
+    AbortMultipartUpload "DELETE /{bucket}/{key}?uploadId={upload}"
+        requires AbortMultipartUpload reveals Addressed
+    abort_multipart_upload(AbortMultipartUploadInput) -> AbortMultipartUploadOutput
+        |call, request| recover(call, completion::abort(call, request.input).await).await;
 
-    async fn list_parts(&self, request: Req<dto::ListPartsInput>) -> Resp<dto::ListPartsOutput> {
-        multipart_listing::parts(&self.0, request.input).await
-    }
+    ListParts "GET /{bucket}/{key}?uploadId={upload}" requires ListMultipartUploadParts reveals Addressed
+    list_parts(ListPartsInput) -> ListPartsOutput
+        |call, request| multipart_listing::parts(call, request.input).await;
 
-    async fn list_multipart_uploads(
-        &self,
-        request: Req<dto::ListMultipartUploadsInput>,
-    ) -> Resp<dto::ListMultipartUploadsOutput> {
-        multipart_listing::uploads(&self.0, request.input).await
-    }
+    ListMultipartUploads "GET /{bucket}?uploads" requires ListBucketMultipartUploads reveals Names
+    list_multipart_uploads(ListMultipartUploadsInput) -> ListMultipartUploadsOutput
+        |call, request| multipart_listing::uploads(call, request.input).await;
 }

@@ -11,7 +11,7 @@ use serde::de::value::{Error, StrDeserializer};
 
 use crate::api::access;
 use crate::api::s3::headers::{self, header_text};
-use crate::api::s3::{encryption, guard, lock};
+use crate::api::s3::{encryption, guard, lock, table};
 use crate::model::hlc::WallTime;
 use crate::model::ids::Namespace;
 use crate::model::object::{CANNED_ACL, ObjectVersion};
@@ -50,49 +50,25 @@ fn parse_permission(name: &str) -> Option<Permission> {
     Permission::deserialize(name).ok()
 }
 
-/// Returns the permission that an operation requires. Most permissions have the same name as their
-/// operation.
+/// Returns the permission that an operation requires.
 pub(super) fn permission(operation: &str, has_version_id: bool) -> Permission {
-    let name = match operation {
-        "HeadObject" => "GetObject",
-        "HeadBucket" | "ListObjects" | "ListObjectsV2" => "ListBucket",
-        "ListObjectVersions" => "ListBucketVersions",
-        "ListMultipartUploads" => "ListBucketMultipartUploads",
-        "ListParts" => "ListMultipartUploadParts",
-        "PostObject"
-        | "CopyObject"
-        | "CreateMultipartUpload"
-        | "UploadPart"
-        | "UploadPartCopy"
-        | "CompleteMultipartUpload" => "PutObject",
-        "DeleteObjects" => "DeleteObject",
-        "DeleteBucketTagging" => "PutBucketTagging",
-        "GetBucketNotificationConfiguration" => "GetBucketNotification",
-        "PutBucketNotificationConfiguration" => "PutBucketNotification",
-        "GetBucketEncryption" => "GetEncryptionConfiguration",
-        "PutBucketEncryption" | "DeleteBucketEncryption" => "PutEncryptionConfiguration",
-        "GetObjectLockConfiguration" => "GetBucketObjectLockConfiguration",
-        "PutObjectLockConfiguration" => "PutBucketObjectLockConfiguration",
-        "GetBucketCors" => "GetBucketCORS",
-        "PutBucketCors" | "DeleteBucketCors" => "PutBucketCORS",
-        "DeleteBucketOwnershipControls" => "PutBucketOwnershipControls",
-        "GetPublicAccessBlock" => "GetBucketPublicAccessBlock",
-        "PutPublicAccessBlock" | "DeletePublicAccessBlock" => "PutBucketPublicAccessBlock",
-        "GetBucketLifecycleConfiguration" => "GetLifecycleConfiguration",
-        "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => "PutLifecycleConfiguration",
-        other => other,
-    };
-    let versioned = has_version_id.then(|| name.replace("Object", "ObjectVersion"));
-    let versioned = versioned.and_then(|name| parse_permission(&name));
-    // Unimplemented operations have no permission of their own. Fall back to a permission on bucket
-    // settings, so callers that have it get `NotImplemented` instead of `AccessDenied`.
-    let is_read = ["Get", "Head", "List"].iter().any(|verb| name.starts_with(verb));
-    let other = if is_read {
-        Permission::GetBucketVersioning
-    } else {
-        Permission::PutBucketVersioning
-    };
-    versioned.or_else(|| parse_permission(name)).unwrap_or(other)
+    let declared = table::all().find(|declared| declared.name == operation);
+    match declared.and_then(|declared| declared.permission) {
+        Some(permission) if has_version_id => {
+            let name = permission.to_string().replace("Object", "ObjectVersion");
+            parse_permission(name.trim_start_matches("s3:")).unwrap_or(permission)
+        }
+        Some(permission) => permission,
+        // Unimplemented operations have no permission of their own. Fall back to a permission on
+        // bucket settings, so callers that have it get `NotImplemented` instead of `AccessDenied`.
+        None if ["Get", "Head", "List"]
+            .iter()
+            .any(|verb| operation.starts_with(verb)) =>
+        {
+            Permission::GetBucketVersioning
+        }
+        None => Permission::PutBucketVersioning,
+    }
 }
 
 /// Returns the copy source normalized to `BUCKET/KEY`. This prevents a client from bypassing a

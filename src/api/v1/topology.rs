@@ -6,6 +6,7 @@ use utoipa::ToSchema;
 use crate::api::endpoints::{Endpoint, Handler, Verb, json};
 use crate::api::problem::HttpResult;
 use crate::api::responses;
+use crate::api::reveals::Reveals;
 use crate::api::state::DataApi;
 use crate::coordinator::relay::Target;
 use crate::model::ids::RegionId;
@@ -15,6 +16,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     "/v1/topology",
     "Identifies this node, and lists the cluster's regions with their endpoints.",
     Handler::Namespaces("topology.get", |api, _| Box::pin(get(api))),
+    Reveals::Nothing,
 )
 .responses(200, "The regions", json::<Topology>())];
 

@@ -24,6 +24,7 @@ use crate::api::endpoints::Verb::{Delete, Get, Post};
 use crate::api::endpoints::{Content, Endpoint, json};
 use crate::api::parsing::{self, ParsedSize};
 use crate::api::problem::HttpResult;
+use crate::api::reveals::Reveals;
 use crate::api::{NativeApi, responses};
 use crate::model::access::Role;
 use crate::model::limits::TOKEN_BODY_BYTES_MAX;
@@ -40,6 +41,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         "/v1/auth/providers",
         "Lists the ways to sign in.",
         Auth(None, |request| Box::pin(sessions::options(request))),
+        Reveals::Nothing,
     )
     .responses(200, "The sign-in options", json::<SignInOptions>()),
     Endpoint::new(
@@ -47,6 +49,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         "/v1/auth/session",
         "Describes the caller, and renews a single sign-on cookie if necessary.",
         Auth(Some(Role::Reader), |request| Box::pin(sessions::get(request))),
+        Reveals::Nothing,
     )
     .responses(200, "The caller", json::<sessions::SessionInfo>()),
     Endpoint::new(
@@ -56,6 +59,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
          The cookie authenticates every `/v1` request. Methods other than GET and HEAD also \
          require the header `Atoll-Csrf: 1`.",
         Auth(None, |request| Box::pin(sessions::create(request))),
+        Reveals::Nothing,
     )
     .headers(&[Text("Atoll-Csrf", "Must be `1`")])
     .request_body("the key", TOKEN_BODY_BYTES_MAX, json::<sessions::KeySignIn>())
@@ -67,6 +71,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
          To revoke temporary credentials, send `ID.SECRET` as the bearer token, and the session \
          token in `x-amz-security-token`.",
         Auth(None, |request| Box::pin(revoke::sign_out(request))),
+        Reveals::Nothing,
     )
     .responses(204, "The session has ended", Content::Empty),
     Endpoint::new(
@@ -75,6 +80,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         "Revokes temporary credentials, or all current sessions of an access key or user.\n\n\
          Affects only the caller's own credentials or, for an admin, those of its tenant.",
         Auth(Some(Role::Reader), |request| Box::pin(revoke::revoke(request))),
+        Reveals::Nothing,
     )
     .request_body(
         "the request",
@@ -87,6 +93,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         "/v1/auth/login",
         "Starts a sign-in with an identity provider.",
         Auth(None, |request| Box::pin(code_flow::login(request))),
+        Reveals::Nothing,
     )
     .query(&[
         Text("provider", "The name of the provider"),
@@ -106,6 +113,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         code_flow::CALLBACK_PATH,
         "Receives the authorization response of an identity provider.",
         Auth(None, |request| Box::pin(code_flow::callback(request))),
+        Reveals::Nothing,
     )
     .responses(
         303,
@@ -117,6 +125,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         "/v1/auth/token",
         "Exchanges a native client's code or refresh token for a bearer token.",
         Auth(None, |request| Box::pin(code_flow::token(request))),
+        Reveals::Nothing,
     )
     .request_body("the request", TOKEN_BODY_BYTES_MAX, json::<TokenRequest>())
     .responses(200, "The new tokens", json::<Tokens>()),
@@ -126,6 +135,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         "Creates a link that downloads an object with the caller's permissions.\n\n\
          Permissions are checked each time the link is used.",
         Auth(Some(Role::Reader), |request| Box::pin(presign::create(request))),
+        Reveals::Nothing,
     )
     .request_body(
         "the request",

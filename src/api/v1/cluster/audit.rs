@@ -13,6 +13,7 @@ use crate::api::audit::withhold_keys;
 use crate::api::endpoints::Endpoint;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::Viewer;
 use crate::api::state::ClusterApi;
 use crate::api::{responses, routes};
 use crate::auth::audit::{AuditCursor, Line};
@@ -21,6 +22,7 @@ use crate::catalog::access::AccessCatalog;
 use crate::model::access::AccessKeyId;
 use crate::model::access::Grant;
 use crate::model::errors::RegionError;
+use crate::model::ids::Namespace;
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::format_wall_time;
 
@@ -105,6 +107,10 @@ pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
             withhold_keys(&mut line.call);
         }
     }
+    let viewer = Viewer::new(&api.security.authorizer, http);
+    for line in &mut lines {
+        apply_bucket_policy(&viewer, line)?;
+    }
     let response = responses::json(&AuditEntries {
         enabled: true,
         entries: lines
@@ -124,6 +130,22 @@ pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
 fn is_of_predecessor(access: &AccessCatalog, line: &Line, dropped_at: &str) -> bool {
     let by_key = AccessKeyId::parse(&line.call.who).and_then(|id| access.is_dropped(id));
     by_key.unwrap_or(line.time.as_str() <= dropped_at)
+}
+
+/// Removes the keys from an entry about a bucket that the caller may not list.
+fn apply_bucket_policy(viewer: &Viewer<'_>, line: &mut Line) -> Result<(), Problem> {
+    let call = &mut line.call;
+    let first = call.resource.split('/').next().unwrap_or_default();
+    // S3 entries include unknown parameters, so a parameter never overrides the resource.
+    let parameter = call.parameters.get("namespace").filter(|_| first.is_empty());
+    let name = parameter.map_or(first, String::as_str);
+    if let Ok(bucket) = Namespace::new(call.tenant, name)
+        && !viewer.may_list(&bucket)?
+    {
+        call.resource = first.to_owned();
+        call.parameters.retain(|name, _| name == "namespace");
+    }
+    Ok(())
 }
 
 /// Omits the hash of the previous line, which may belong to another tenant. Tenants also receive no

@@ -12,6 +12,7 @@ use crate::api::endpoints::Verb::{Delete, Get, Post};
 use crate::api::endpoints::{Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{Code, HttpResult, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::state::ClusterApi;
 use crate::api::v1::data::changes::parse_past_time;
 use crate::api::{path, responses};
@@ -34,6 +35,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/backups",
         "Lists the configured backups and the times to which they can be restored.",
         Handler::Operators("backup.list", |api, http| Box::pin(list(api, http))),
+        Reveals::Nothing,
     )
     .query(&[flag("names_only", "Does not read the targets")])
     .responses(200, "The backups", json::<Backups>()),
@@ -42,6 +44,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/backups/{backup}/create",
         "Archives all changes so far, without waiting for the schedule.",
         Handler::Operators("backup.create", |api, http| Box::pin(create(api, http))),
+        Reveals::Nothing,
     )
     .query(&[flag(
         "snapshot",
@@ -53,6 +56,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/backups/{backup}/prune",
         "Removes the restore points that are older than the retention period.",
         Handler::Operators("backup.prune", |api, http| Box::pin(prune(api, http))),
+        Reveals::Nothing,
     )
     .query(&[flag(
         "repack",
@@ -64,6 +68,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/backups/{backup}/claim",
         "Makes this cluster the owner of a backup's target, and adds a restore point.",
         Handler::Operators("backup.claim", |api, http| Box::pin(claim(api, http))),
+        Reveals::Nothing,
     )
     .query(&[flag("force", "Takes the target from its current owner")])
     .responses(202, "The job", json::<BackupJob>()),
@@ -72,6 +77,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/storage/claim",
         "Makes this cluster the owner of the region's cold store.",
         Handler::Operators("storage.claim", |api, http| Box::pin(claim_cold_store(api, http))),
+        Reveals::Nothing,
     )
     .query(&[flag("force", "Takes the cold store from its current owner")])
     .responses(200, "The owner", json::<ColdStoreOwner>()),
@@ -82,6 +88,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("backup.verify", |api, http| {
             Box::pin(submit(api, http, JobKind::Verify))
         }),
+        Reveals::Nothing,
     )
     .responses(202, "The job", json::<BackupJob>()),
     Endpoint::new(
@@ -89,6 +96,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/backups/{backup}/restore",
         "Restores one namespace or bucket, or a whole backup into an empty cluster.",
         Handler::Operators("backup.restore", |api, http| Box::pin(restore(api, http))),
+        Reveals::Values,
     )
     .query(&[
         Text(
@@ -127,6 +135,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/restore",
         "Returns the state of the restore of the cluster, or of a placement.",
         Handler::Operators("backup.restore_status", |api, _| Box::pin(restore_status(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The state", json::<RestoreStatus>()),
     Endpoint::new(
@@ -134,6 +143,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/backup-jobs",
         "Lists the unfinished backup jobs, and those of the last seven days.",
         Handler::Operators("backup_job.list", |api, http| Box::pin(jobs(api, http))),
+        Reveals::Names,
     )
     .responses(200, "The jobs", json::<BackupJobs>()),
     Endpoint::new(
@@ -141,6 +151,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/backup-jobs/{job}",
         "Returns the progress or result of a backup job.",
         Handler::Operators("backup_job.get", |api, http| Box::pin(job(api, http))),
+        Reveals::Names,
     )
     .query(&[Text("missing_page", "The page of `missing`, starting at 0")])
     .responses(200, "The job", json::<BackupJob>()),
@@ -149,6 +160,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/backup-jobs/{job}",
         "Cancels a backup job. Its earlier changes remain.",
         Handler::Operators("backup_job.cancel", |api, http| Box::pin(cancel(api, http))),
+        Reveals::Names,
     )
     .responses(200, "The job", json::<BackupJob>()),
 ];

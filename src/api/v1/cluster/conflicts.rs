@@ -8,11 +8,13 @@ use utoipa::ToSchema;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
+use crate::api::reveals::Viewer;
 use crate::api::state::ClusterApi;
 use crate::catalog::scope::EngineScope;
 use crate::model::access::Grant;
 use crate::model::ids::Namespace;
 use crate::model::limits;
+use crate::model::object::ObjectValue;
 use crate::model::record::RecordType;
 use crate::model::results::ConflictView;
 use crate::ports::clock::format_wall_time;
@@ -96,6 +98,21 @@ fn describe_value(view: &ConflictView) -> Option<(Option<String>, u64)> {
     }
 }
 
+/// Returns whether the policies allow the caller to read the losing version.
+fn is_visible(viewer: &Viewer<'_>, view: &ConflictView) -> Result<bool, Problem> {
+    let value = view
+        .value
+        .as_deref()
+        .filter(|_| view.record.record_type == RecordType::Object);
+    let object = value.and_then(|value| decode_lost_object(value).ok());
+    let tags: &[(String, String)] = match &object {
+        Some(ObjectValue::Version(version)) => &version.tags,
+        Some(ObjectValue::Tags(set)) => &set.tags,
+        _ => &[],
+    };
+    viewer.may_see(&view.record, view.field.as_ref().map(|id| id.as_str()), tags)
+}
+
 pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let query = http.query;
     let param = |name| query.text(name).filter(|text| !text.is_empty());
@@ -124,11 +141,15 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
         .inspector
         .conflicts(namespace, param("after"), is_newest_first, limit, &admission)
         .await?;
-    let conflicts = page.conflicts.into_iter();
+    let viewer = Viewer::new(&api.security.authorizer, http);
+    let mut conflicts = Vec::new();
+    for view in page.conflicts {
+        if is_visible(&viewer, &view)? {
+            conflicts.extend(Conflict::from_view(view, admin, &api.scope));
+        }
+    }
     let response = responses::json(&Conflicts {
-        conflicts: conflicts
-            .filter_map(|view| Conflict::from_view(view, admin, &api.scope))
-            .collect(),
+        conflicts,
         next: page.next,
     });
     responses::counted(response, &admission).await

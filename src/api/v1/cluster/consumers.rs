@@ -7,6 +7,7 @@ use crate::api::endpoints::Verb::{Delete, Get};
 use crate::api::endpoints::{Content, Endpoint, Handler, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
+use crate::api::reveals::Reveals;
 use crate::api::state::ClusterApi;
 use crate::api::{path, responses};
 use crate::catalog::consumers::ConsumerStatus;
@@ -18,6 +19,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/consumers",
         "Lists the backups, sinks and named feed consumers for which logs are retained.",
         Handler::Operators("consumer.list", |api, http| Box::pin(list(api, http))),
+        Reveals::Settings,
     )
     .responses(200, "The consumers", json::<Consumers>()),
     Endpoint::new(
@@ -25,6 +27,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/consumers/{consumer}",
         "Deletes a consumer, which releases the log entries that it has not read.",
         Handler::Operators("consumer.delete", |api, http| Box::pin(delete(api, http))),
+        Reveals::Nothing,
     )
     .responses(204, "The consumer was deleted", Content::Empty),
 ];

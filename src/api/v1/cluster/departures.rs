@@ -10,6 +10,7 @@ use crate::api::endpoints::Verb::{Delete, Get, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::state::ClusterApi;
 use crate::api::{path, responses};
 use crate::model::ids::RegionId;
@@ -21,6 +22,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/regions/{region}",
         "Returns a region's state, its homes and the progress of its departure.",
         Handler::Operators("region.get", |api, http| Box::pin(get(api, http))),
+        Reveals::Settings,
     )
     .responses(200, "The region", json::<RegionDetail>()),
     Endpoint::new(
@@ -31,6 +33,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("region.decommission", |api, http| {
             Box::pin(decommission(api, http))
         }),
+        Reveals::Settings,
     )
     .query(&[SUCCESSOR])
     .responses(202, "The decommission is in progress", json::<RegionDetail>()),
@@ -39,6 +42,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/regions/{region}/decommission",
         "Cancels a decommission. Homes that have already moved do not move back.",
         Handler::Operators("region.reactivate", |api, http| Box::pin(cancel(api, http))),
+        Reveals::Settings,
     )
     .query(&[Text("force", "If `true`, does not require a majority of regions")])
     .responses(200, "The region is active again", json::<RegionDetail>()),
@@ -48,6 +52,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Starts to remove a region that is permanently lost. Writes that no other region has \
          received are abandoned.",
         Handler::Operators("region.evict", |api, http| Box::pin(evict(api, http))),
+        Reveals::Settings,
     )
     .query(&[
         SUCCESSOR,
@@ -71,6 +76,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/regions/{region}/readmit",
         "Lets a removed region join again. Its nodes must restart with empty data directories.",
         Handler::Operators("region.readmit", |api, http| Box::pin(readmit(api, http))),
+        Reveals::Settings,
     )
     .query(&[Text(
         "nodes",
@@ -85,6 +91,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("region.unshipped", |api, http| {
             Box::pin(unshipped::list(api, http))
         }),
+        Reveals::Values,
     )
     .query(&[Text(
         "after",
@@ -96,6 +103,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/regions/{region}/unshipped/{chunk}",
         "Returns a chunk or a manifest of an object that this node's removed region had not shipped.",
         Handler::Operators("region.chunk", |api, http| Box::pin(unshipped::chunk(api, http))),
+        Reveals::Values,
     )
     .responses(
         200,

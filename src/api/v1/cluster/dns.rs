@@ -11,6 +11,7 @@ use crate::api::endpoints::Verb::{Get, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{Code, HttpResult, PROBLEM_MEDIA_TYPE, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::state::ClusterApi;
 use crate::api::{path, responses};
 use crate::config::dns::NameServerConfig;
@@ -26,6 +27,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/dns",
         "Returns the drained regions, and the health of each region according to each name server.",
         Handler::Operators("dns.status", |api, _| Box::pin(status(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The state of DNS routing", json::<DnsStatus>()),
     Endpoint::new(
@@ -33,6 +35,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/dns/{region}/drain",
         "Removes a region from the global DNS name. The region keeps serving requests.",
         Handler::Operators("dns.drain", |api, http| Box::pin(set_drained(api, http, true))),
+        Reveals::Nothing,
     )
     .responses(204, "The region is drained", Content::Empty)
     .responses(
@@ -45,6 +48,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/dns/{region}/resume",
         "Returns a drained region to the global DNS name.",
         Handler::Operators("dns.resume", |api, http| Box::pin(set_drained(api, http, false))),
+        Reveals::Nothing,
     )
     .responses(204, "The region is no longer drained", Content::Empty),
 ];

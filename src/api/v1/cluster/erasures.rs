@@ -7,15 +7,17 @@ use utoipa::ToSchema;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
+use crate::api::reveals::Viewer;
 use crate::api::state::ClusterApi;
-use crate::catalog::scope::EngineScope;
 use crate::erasure::ErasureView;
-use crate::model::access::Grant;
 use crate::model::erasure::{ErasureId, ErasureIdError, Keys, Scope};
 use crate::model::errors::RegionError;
 use crate::model::ids::Key;
 use crate::model::limits;
 use crate::ports::clock::format_wall_time;
+
+/// Replaces a key or prefix in a bucket that the caller may not list.
+const WITHHELD: &str = "(withheld)";
 
 /// A page of erasures.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -69,11 +71,21 @@ pub(crate) struct ErasureRegion {
 impl Erasure {
     /// Converts an erasure to its API representation. Returns `None` if it is outside the admin's
     /// tenant.
-    fn from_view(view: ErasureView, admin: &Grant, engine: &EngineScope) -> Option<Self> {
+    fn from_view(view: ErasureView, api: &ClusterApi, http: &HttpRequest<'_>) -> Option<Self> {
+        let admin = &http.caller.grant;
+        let viewer = Viewer::new(&api.security.authorizer, http);
+        let shows_keys = http.verb.writes() || viewer.may_list(&view.job.scope.namespace).unwrap_or(false);
+        let show = |key: &Key| {
+            if shows_keys {
+                key.to_string()
+            } else {
+                WITHHELD.to_owned()
+            }
+        };
         let (key, prefix) = match &view.job.scope.keys {
             Keys::All => (None, None),
-            Keys::Prefix(prefix) => (None, Some(prefix.to_string())),
-            Keys::Exact(key) => (Some(key.to_string()), None),
+            Keys::Prefix(prefix) => (None, Some(show(prefix))),
+            Keys::Exact(key) => (Some(show(key)), None),
         };
         let regions = view.regions.into_iter().map(|status| ErasureRegion {
             region: status.region.to_string(),
@@ -83,7 +95,7 @@ impl Erasure {
             waiting_for: admin.tenant.map_or(status.waiting_for, |_| Vec::new()),
         });
         Some(Self {
-            id: engine.qualify(view.id),
+            id: api.scope.qualify(view.id),
             namespace: admin.name_of(&view.job.scope.namespace)?.to_owned(),
             key,
             prefix,
@@ -136,7 +148,7 @@ pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResu
         }
     }
     let view = api.erasures.request(scope).await?;
-    let erasure = Erasure::from_view(view, &http.caller.grant, &api.scope).ok_or_else(Problem::internal)?;
+    let erasure = Erasure::from_view(view, api, http).ok_or_else(Problem::internal)?;
     Ok(responses::json_with_status(StatusCode::ACCEPTED, &erasure))
 }
 
@@ -145,7 +157,7 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
     let _admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let view = api.erasures.get(id).await?;
     let view = view.filter(|view| !api.erasures.is_of_predecessor(view, &http.caller.grant));
-    match view.and_then(|view| Erasure::from_view(view, &http.caller.grant, &api.scope)) {
+    match view.and_then(|view| Erasure::from_view(view, api, http)) {
         Some(erasure) => Ok(responses::json(&erasure)),
         None => Err(Problem::not_found(format!(
             "this region has no erasure {id}: check the ID with `atoll erase list`, or query the \
@@ -163,7 +175,7 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult
     let mut views = api.erasures.list(&http.caller.grant, after, limit).await?;
     let next = views.get(limit - 1).map(|view| view.id.to_string());
     views.retain(|view| !api.erasures.is_of_predecessor(view, &http.caller.grant));
-    let visible = |view| Erasure::from_view(view, &http.caller.grant, &api.scope);
+    let visible = |view| Erasure::from_view(view, api, http);
     let erasures = views.into_iter().filter_map(visible).collect();
     responses::counted(responses::json(&Erasures { erasures, next }), &admission).await
 }

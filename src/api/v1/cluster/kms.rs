@@ -7,6 +7,7 @@ use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
+use crate::api::reveals::Reveals;
 use crate::api::state::ClusterApi;
 use crate::api::v1::cluster::keys::tenant;
 use crate::api::{path, responses};
@@ -25,6 +26,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/kms/keys",
         "Lists the KMS keys for S3 server-side encryption.",
         Handler::Admins("kms.list", |api, http| Box::pin(list(api, http))),
+        Reveals::Settings,
     )
     .query(TENANT)
     .responses(200, "The keys", json::<KmsKeyList>()),
@@ -33,6 +35,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/kms/keys/{name}",
         "Creates a KMS key.\n\nIf a key with this name exists, it is returned unchanged.",
         Handler::Admins("kms.create", |api, http| Box::pin(create(api, http))),
+        Reveals::Settings,
     )
     .query(TENANT)
     .responses(200, "The key", json::<KmsKey>()),
@@ -41,6 +44,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/kms/keys/{name}/disable",
         "Disables a KMS key in every region.\n\nIts objects cannot be read until the key is enabled.",
         Handler::Admins("kms.disable", |api, http| Box::pin(set_disabled(api, http, true))),
+        Reveals::Settings,
     )
     .query(TENANT)
     .responses(204, "The key is disabled", Content::Empty),
@@ -49,6 +53,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/kms/keys/{name}/enable",
         "Enables a disabled KMS key in every region.",
         Handler::Admins("kms.enable", |api, http| Box::pin(set_disabled(api, http, false))),
+        Reveals::Settings,
     )
     .query(TENANT)
     .responses(204, "The key is enabled", Content::Empty),
@@ -58,6 +63,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Destroys a KMS key, which makes its objects permanently unreadable.\n\nFails with 409 while \
          the tenant has a bucket with Object Lock, and with 503 while a region is unreachable.",
         Handler::Admins("kms.destroy", |api, http| Box::pin(destroy(api, http))),
+        Reveals::Settings,
     )
     .query(TENANT)
     .responses(204, "The key is destroyed", Content::Empty),
@@ -66,6 +72,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/kms/reseal",
         "Encrypts the KMS keys of all tenants with the newest version of `auth.key`.",
         Handler::Operators("kms.reseal", |api, _| Box::pin(reseal(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The number of keys", json::<KmsResealed>()),
 ];

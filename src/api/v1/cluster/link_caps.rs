@@ -5,6 +5,7 @@ use crate::api::endpoints::Verb::{Delete, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, PROBLEM_MEDIA_TYPE, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::state::ClusterApi;
 use crate::api::{path, responses};
 use crate::model::bandwidth::CAP_MBIT_MAX;
@@ -16,6 +17,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Caps the bandwidth to and from a region. The cap is shared by all nodes and placements, \
          and persists across restarts. The other region applies the cap once it has replicated.",
         Handler::Operators("link.cap", |api, http| Box::pin(cap(api, http))),
+        Reveals::Nothing,
     )
     .query(&[Number(
         "mbit",
@@ -32,6 +34,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/links/{region}/cap",
         "Removes the bandwidth cap of the link to a region.",
         Handler::Operators("link.uncap", |api, http| Box::pin(set_cap(api, http, None))),
+        Reveals::Nothing,
     )
     .responses(204, "Removed, or the link had no cap", Content::Empty),
 ];

@@ -11,6 +11,7 @@ use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::state::ClusterApi;
 use crate::api::v1::cluster::keys::tenant;
 use crate::api::v1::data::merging::HandlerFailure;
@@ -31,6 +32,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/handlers",
         "Lists the merge handlers that `custom:` conflict policies can use.",
         Handler::Admins("handler.list", |api, http| Box::pin(list(api, http))),
+        Reveals::Settings,
     )
     .query(TENANT)
     .responses(200, "The handlers", json::<HandlerList>()),
@@ -40,6 +42,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Uploads a WebAssembly merge handler.\n\nThe module replicates to all regions, and replaces \
          any module with the same name.",
         Handler::Admins("handler.add", |api, http| Box::pin(add(api, http))),
+        Reveals::Settings,
     )
     .query(TENANT)
     .request_body(
@@ -53,6 +56,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/handlers/{handler}",
         "Removes an uploaded merge handler.\n\nFails with 409 while a namespace uses the handler.",
         Handler::Admins("handler.remove", |api, http| Box::pin(remove(api, http))),
+        Reveals::Settings,
     )
     .query(TENANT)
     .responses(204, "The handler was removed", Content::Empty),
@@ -61,6 +65,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/handlers/{handler}/test",
         "Runs a merge handler on sample values. Nothing is stored.",
         Handler::Admins("handler.test", |api, http| Box::pin(test(api, http))),
+        Reveals::Settings,
     )
     .query(TENANT)
     .request_body(

@@ -48,6 +48,7 @@ use crate::api::endpoints::Verb::{Get, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, PROBLEM_MEDIA_TYPE};
+use crate::api::reveals::Reveals;
 use crate::api::state::ClusterApi;
 use crate::api::{path, responses};
 use crate::model::consensus::NodeChange;
@@ -61,6 +62,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/status",
         "Returns the status of this node and its links, or of a node in another region.",
         Handler::Operators("cluster.status", |api, http| Box::pin(status::get(api, http))),
+        Reveals::Nothing,
     )
     .query(REGION)
     .responses(200, "The node status", json::<status::Status>()),
@@ -69,6 +71,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/digest",
         "Returns the digest and version vector of every partition in this region or another region.",
         Handler::Operators("cluster.digest", |api, http| Box::pin(digest::get(api, http))),
+        Reveals::Nothing,
     )
     .query(REGION)
     .responses(200, "The digest", json::<digest::Digest>()),
@@ -77,6 +80,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/scrub",
         "Returns the progress of this node's scrub.",
         Handler::Operators("scrub.get", |api, _| Box::pin(scrub::get(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The scrub progress", json::<scrub::Scrub>()),
     Endpoint::new(
@@ -85,6 +89,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Starts an unthrottled scrub that reads all of this node's rows and compares them with \
          other regions. The scrub is complete when `is_hurried` is false again.",
         Handler::Operators("scrub.begin", |api, http| Box::pin(scrub::start(api, http))),
+        Reveals::Nothing,
     )
     .query(&[Text(
         "trust",
@@ -99,6 +104,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("object.verify", |api, http| {
             Box::pin(missing_objects::list(api, http))
         }),
+        Reveals::Names,
     )
     .query(&[
         Text(
@@ -121,6 +127,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/workers",
         "Lists this node's background workers with their state, progress and last error.",
         Handler::Operators("worker.list", |api, http| Box::pin(workers::list(api, http))),
+        Reveals::Names,
     )
     .responses(200, "The workers", json::<workers::Workers>()),
     Endpoint::new(
@@ -128,6 +135,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/storage",
         "Returns this region's object storage: usage by tier, the redundancy of stripes, and disks.",
         Handler::Operators("storage.get", |api, _| Box::pin(storage::get(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The storage", json::<storage::RegionStorage>()),
     Endpoint::new(
@@ -136,6 +144,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Scans this region's disks and cold store, and adds the packs that objects need to the pack \
          catalog. The scan is complete when `quarantine.is_scanning` of the storage is false again.",
         Handler::Operators("storage.rebuild", |api, _| Box::pin(quarantine::rebuild(api))),
+        Reveals::Nothing,
     )
     .responses(202, "The scan has started", json::<quarantine::Quarantine>()),
     Endpoint::new(
@@ -145,6 +154,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("storage.purge", |api, http| {
             Box::pin(quarantine::purge(api, http))
         }),
+        Reveals::Nothing,
     )
     .query(&[Text(
         "force",
@@ -156,6 +166,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/upgrade",
         "Returns the cluster's feature level and the version of every node.",
         Handler::Operators("upgrade.get", |api, _| Box::pin(upgrade::get(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The state of the upgrade", json::<upgrade::Upgrade>()),
     Endpoint::new(
@@ -166,6 +177,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("upgrade.finalize", |api, http| {
             Box::pin(upgrade::finalize(api, http))
         }),
+        Reveals::Nothing,
     )
     .responses(200, "The upgrade is finalized", json::<upgrade::Upgrade>()),
     Endpoint::new(
@@ -173,6 +185,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/encryption",
         "Returns the state of this node's encryption at rest.",
         Handler::Operators("encryption.get", |api, _| Box::pin(encryption::get(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The state", json::<encryption::NodeEncryption>()),
     Endpoint::new(
@@ -183,6 +196,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("encryption.rewrap", |api, http| {
             Box::pin(encryption::rewrap(api, http))
         }),
+        Reveals::Nothing,
     )
     .query(&[Text(
         "force",
@@ -198,6 +212,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/config",
         "Returns this node's active configuration.",
         Handler::Operators("config.get", |api, _| Box::pin(configuration::get(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The configuration", json::<configuration::Configuration>()),
     Endpoint::new(
@@ -208,6 +223,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("config.reload", |api, http| {
             Box::pin(configuration::reload(api, http))
         }),
+        Reveals::Nothing,
     )
     .query(&[Text(
         "new_incarnation",
@@ -223,6 +239,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/regions",
         "Lists the cluster's regions with their state, epoch, incarnation and progress.",
         Handler::Operators("region.list", |api, _| Box::pin(regions::list(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The regions", json::<regions::Regions>()),
     Endpoint::new(
@@ -230,6 +247,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/regions",
         "Adds a region. It joins as a learner, resyncs, and becomes active once it has caught up.",
         Handler::Operators("region.add", |api, http| Box::pin(regions::add(api, http))),
+        Reveals::Nothing,
     )
     .query(&[
         Text("region", "Name of the new region"),
@@ -244,6 +262,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/nodes",
         "Lists the nodes of this region.",
         Handler::Operators("node.list", |api, _| Box::pin(nodes::list(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The nodes", json::<nodes::Nodes>()),
     Endpoint::new(
@@ -252,6 +271,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Returns the number of further failures that this region's data can survive, and the \
          objects that cannot be read.",
         Handler::Operators("durability.get", |api, http| Box::pin(durability::get(api, http))),
+        Reveals::Names,
     )
     .query(&[Text(
         "fresh",
@@ -265,6 +285,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("durability.check", |api, http| {
             Box::pin(durability::check(api, http))
         }),
+        Reveals::Nothing,
     )
     .query(&[
         Text("action", "`stop` or `destroy`"),
@@ -279,6 +300,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("node.add", |api, http| {
             Box::pin(nodes::change(api, http, NodeChange::Add))
         }),
+        Reveals::Nothing,
     )
     .responses(
         204,
@@ -293,6 +315,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("node.drain", |api, http| {
             Box::pin(nodes::change(api, http, NodeChange::Drain))
         }),
+        Reveals::Nothing,
     )
     .query(&[FORCE])
     .responses(
@@ -305,6 +328,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/nodes/{node}/remove",
         "Removes a node from this region, whether or not it is running.",
         Handler::Operators("node.remove", |api, http| Box::pin(nodes::remove(api, http))),
+        Reveals::Nothing,
     )
     .query(&[
         FORCE,
@@ -324,6 +348,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Rebuilds the Raft groups of this region that have permanently lost their quorum, and \
          fences and removes the lost nodes. Acknowledged writes can be lost. Safe to repeat.",
         Handler::Operators("node.recover", |api, http| Box::pin(recovery::recover(api, http))),
+        Reveals::Nothing,
     )
     .query(&[
         FORCE,
@@ -340,6 +365,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Pauses the link to a region. The pause persists across restarts. No data is \
          lost: changes travel through a third region, or wait until the link is resumed.",
         Handler::Operators("link.pause", |api, http| Box::pin(set_paused(api, http, true))),
+        Reveals::Nothing,
     )
     .responses(204, "Paused, or was already paused", Content::Empty),
     Endpoint::new(
@@ -347,6 +373,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/links/{region}/resume",
         "Resumes replication to and from a region.",
         Handler::Operators("link.resume", |api, http| Box::pin(set_paused(api, http, false))),
+        Reveals::Nothing,
     )
     .responses(204, "Resumed, or was not paused", Content::Empty),
     Endpoint::new(
@@ -355,6 +382,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Serves strong requests after a restart without waiting for unreachable nodes and regions. \
          If a disk has lost writes, a lock can be granted twice.",
         Handler::Operators("homes.resume", |api, _| Box::pin(resume_homes(api))),
+        Reveals::Nothing,
     )
     .responses(204, "Resumed, or was not waiting", Content::Empty),
     Endpoint::new(
@@ -362,6 +390,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/keys",
         "Lists access keys, including revoked keys. Secrets are not returned.",
         Handler::Admins("key.list", |api, http| Box::pin(keys::list(api, http))),
+        Reveals::Settings,
     )
     .headers(&[Text(
         "Atoll-Session",
@@ -374,6 +403,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/keys",
         "Creates an access key. The body may contain a policy.",
         Handler::Admins("key.create", |api, http| Box::pin(keys::create(api, http))),
+        Reveals::Settings,
     )
     .request_body("the body", KEY_BODY_BYTES_MAX, json::<keys::KeyPolicy<'_>>())
     .query(&[
@@ -402,6 +432,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/keys/{id}/limit",
         "Sets the per-region rate limit of an access key. Omit `rate` to remove the limit.",
         Handler::Admins("key.limit", |api, http| Box::pin(keys::limit(api, http))),
+        Reveals::Settings,
     )
     .query(&[RATE, BURST])
     .responses(200, "Changed", json::<keys::ChangedKey>()),
@@ -410,6 +441,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/keys/{id}/policy",
         "Sets the policy that restricts an access key's role.",
         Handler::Admins("key.policy", |api, http| Box::pin(keys::set_policy(api, http))),
+        Reveals::Settings,
     )
     .request_body("the body", KEY_BODY_BYTES_MAX, json::<keys::KeyPolicy<'_>>())
     .responses(200, "Changed", json::<keys::ChangedKey>()),
@@ -419,6 +451,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Rotates the secret of an access key. The previous secret remains valid for the overlap \
          period, and older secrets expire immediately.",
         Handler::Admins("key.rotate", |api, http| Box::pin(keys::rotate(api, http))),
+        Reveals::Settings,
     )
     .query(&[Text(
         "overlap_seconds",
@@ -435,6 +468,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Permanently revokes an access key. Takes effect immediately in this region, and in \
          other regions once the change is replicated.",
         Handler::Admins("key.revoke", |api, http| Box::pin(keys::revoke(api, http))),
+        Reveals::Settings,
     )
     .responses(200, "Revoked, or was already revoked", json::<keys::ChangedKey>()),
     Endpoint::new(
@@ -443,6 +477,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Returns the last published head of each node's audit log. `atoll audit verify` checks a \
          log against its head.",
         Handler::Operators("audit.heads", |api, _| Box::pin(audit::heads(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The audit log heads", json::<audit::AuditHeads>()),
     Endpoint::new(
@@ -451,6 +486,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Lists this node's audit log, newest first. Tenant admins see only the requests of their \
          tenant. A page can be empty even if more pages follow.",
         Handler::Admins("audit.list", |api, http| Box::pin(audit::entries(api, http))),
+        Reveals::Names,
     )
     .query(&[
         Text(
@@ -472,6 +508,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/conflicts",
         "Lists this region's conflict log.",
         Handler::Admins("conflict.list", |api, http| Box::pin(conflicts::get(api, http))),
+        Reveals::Values,
     )
     .query(&[
         Choice(
@@ -502,6 +539,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Admins("conflict.restore", |api, http| {
             Box::pin(conflict_restore::restore(api, http))
         }),
+        Reveals::Values,
     )
     .query(&[Text("id", "The ID of an entry in this region's conflict log")])
     .responses(204, "The version was written", Content::Empty)
@@ -521,6 +559,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Lists the tenants that have data, settings, a valid access key or a sign-on rule. Tenant \
          admins see only their tenant.",
         Handler::Admins("tenant.list", |api, http| Box::pin(tenants::list(api, http))),
+        Reveals::Settings,
     )
     .responses(200, "The tenants", json::<tenants::Tenants>()),
     Endpoint::new(
@@ -532,6 +571,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Admins("erasure.create", |api, http| {
             Box::pin(erasures::create(api, http))
         }),
+        Reveals::Names,
     )
     .query(&[
         Text(
@@ -549,6 +589,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/erasures",
         "Lists pending and completed erasures, oldest first. Tenants see only their own erasures.",
         Handler::Admins("erasure.list", |api, http| Box::pin(erasures::list(api, http))),
+        Reveals::Names,
     )
     .query(&[
         Text(
@@ -566,6 +607,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/erasures/{erasure}",
         "Returns the progress of an erasure in each region.",
         Handler::Admins("erasure.get", |api, http| Box::pin(erasures::get(api, http))),
+        Reveals::Names,
     )
     .responses(200, "The erasure", json::<erasures::Erasure>()),
 ];

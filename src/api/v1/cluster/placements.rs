@@ -13,6 +13,7 @@ use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::state::ClusterApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::{path, responses};
@@ -32,6 +33,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/placements",
         "Lists the placements with their regions.",
         Handler::Operators("placement.list", |api, _| Box::pin(list(api))),
+        Reveals::Nothing,
     )
     .responses(200, "The placements", json::<Placements>()),
     Endpoint::new(
@@ -39,6 +41,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/placements/{placement}",
         "Returns a placement.",
         Handler::Operators("placement.get", |api, http| Box::pin(get(api, http))),
+        Reveals::Nothing,
     )
     .responses(200, "The placement", json::<Placement>()),
     Endpoint::new(
@@ -47,6 +50,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Creates a placement and waits until it is usable, or changes its transit mode. Safe to \
          repeat.",
         Handler::Operators("placement.put", |api, http| Box::pin(put(api, http))),
+        Reveals::Nothing,
     )
     .request_body("the body", BODY_BYTES_MAX, json::<PlacementDefinition>())
     .responses(200, "The placement", json::<Placement>()),
@@ -55,6 +59,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/placements/{placement}",
         "Deletes a placement that no namespace or tenant uses.",
         Handler::Operators("placement.delete", |api, http| Box::pin(delete(api, http))),
+        Reveals::Nothing,
     )
     .responses(204, "Deleted", Content::Empty),
     Endpoint::new(
@@ -62,6 +67,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/placements/{placement}/open",
         "Lets a placement that is waiting for a restore serve requests without its data.",
         Handler::Operators("placement.open", |api, http| Box::pin(open(api, http))),
+        Reveals::Nothing,
     )
     .query(&[Text("force", "Must be `true`")])
     .responses(200, "The placement", json::<Placement>()),
@@ -73,6 +79,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("placement.add_region", |api, http| {
             Box::pin(add_region(api, http))
         }),
+        Reveals::Nothing,
     )
     .responses(200, "The region is joining or active", json::<Placement>()),
     Endpoint::new(
@@ -82,6 +89,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("placement.remove_region", |api, http| {
             Box::pin(remove_region(api, http))
         }),
+        Reveals::Nothing,
     )
     .query(&[Text(
         "force",

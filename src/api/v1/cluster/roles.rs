@@ -7,6 +7,7 @@ use crate::api::endpoints::{Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::path;
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::state::ClusterApi;
 use crate::model::ids::RegionId;
 use crate::model::region_list::{Secondary, TAKEOVER_AFTER_MS};
@@ -17,6 +18,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/regions/{region}/promote",
         "Makes a region a primary, which executes the writes of its clients.",
         Handler::Operators("region.promote", |api, http| Box::pin(set_role(api, http, false))),
+        Reveals::Nothing,
     )
     .query(&[Text(
         "force",
@@ -29,6 +31,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Makes a region a secondary, which serves reads and forwards writes, or replaces the \
          settings of a secondary. The region's homes move to a primary in the background.",
         Handler::Operators("region.demote", |api, http| Box::pin(set_role(api, http, true))),
+        Reveals::Nothing,
     )
     .query(&[PRIMARY, TAKEOVER])
     .responses(200, "The region is a secondary", json::<Regions>()),

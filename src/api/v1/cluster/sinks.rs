@@ -9,6 +9,7 @@ use crate::api::endpoints::Verb::{Delete, Get, Post};
 use crate::api::endpoints::{Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::state::ClusterApi;
 use crate::api::{path, responses};
 use crate::model::ids::SinkName;
@@ -31,6 +32,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/sinks",
         "Lists the configured sinks.",
         Handler::Operators("sink.list", |api, http| Box::pin(list(api, http))),
+        Reveals::Nothing,
     )
     .responses(200, "The sinks", json::<Sinks>()),
     Endpoint::new(
@@ -38,6 +40,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/sinks/{sink}/dead-letters",
         "Lists the events that a sink has rejected, oldest first.",
         Handler::Operators("dead_letter.list", |api, http| Box::pin(dead_letters(api, http))),
+        Reveals::Values,
     )
     .query(SELECTION)
     .responses(200, "A page of dead letters", json::<DeadLetters>()),
@@ -46,6 +49,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/sinks/{sink}/dead-letters/replay",
         "Sends a page of dead letters again, and deletes those that the sink accepts.",
         Handler::Operators("dead_letter.replay", |api, http| Box::pin(replay(api, http))),
+        Reveals::Values,
     )
     .query(SELECTION)
     .responses(
@@ -58,6 +62,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/sinks/{sink}/dead-letters",
         "Deletes a page of dead letters without sending them.",
         Handler::Operators("dead_letter.discard", |api, http| Box::pin(discard(api, http))),
+        Reveals::Nothing,
     )
     .query(SELECTION)
     .responses(200, "The number of deleted dead letters", json::<DeadLetters>()),

@@ -14,6 +14,7 @@ use utoipa::ToSchema;
 use crate::api::endpoints::{Endpoint, Handler, RECLAIM, Verb, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
+use crate::api::reveals::Reveals;
 use crate::api::v1::data::operation_input::{BuildOperation, OperationInput, check_parsed, expiration};
 use crate::api::v1::data::{self, preconditions, siblings};
 use crate::api::{body, headers, responses};
@@ -31,6 +32,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
      same `{tag}`. The writes become visible together in every region. If any precondition fails, \
      the whole batch is rejected.",
     Handler::Batch,
+    Reveals::Addressed,
 )
 .request_body(
     "the body",

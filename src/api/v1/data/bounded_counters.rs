@@ -8,6 +8,7 @@ use utoipa::ToSchema;
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, RECLAIM, json};
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::v1::data::batch::{OperationEffect, text_if_large};
 use crate::api::v1::data::counters::Addition;
 use crate::api::v1::data::operation_input::OperationInput;
@@ -31,6 +32,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          would drop below the floor, with 503 `rights_unavailable` if the remaining rights cannot \
          be fetched from other regions, and with 404 if the counter does not exist.",
         Handler::Write(BoundedCounter, "add", add),
+        Reveals::Addressed,
     )
     .request_body("the body", REQUEST_BODY_BYTES_MAX, json::<Addition>())
     .responses(200, "The value in this region", json::<OperationEffect>()),
@@ -39,6 +41,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Reads a bounded counter.",
         Handler::Read(BoundedCounter, |read, result| render(read, result, false)),
+        Reveals::Addressed,
     )
     .responses(200, "The value in this region", json::<BoundedValue>()),
     Endpoint::new(
@@ -47,6 +50,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Creates a bounded counter. Fails with 409 if it exists.\n\nThe home region of the namespace \
          executes the request. A namespace without a home region is assigned one.",
         Handler::Write(BoundedCounter, "create", create),
+        Reveals::Addressed,
     )
     .request_body("the body", REQUEST_BODY_BYTES_MAX, json::<NewBoundedCounter>())
     .responses(204, "Created", Content::Empty),
@@ -55,6 +59,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Deletes a bounded counter, including concurrent additions in other regions.",
         Handler::Write(BoundedCounter, "delete", delete),
+        Reveals::Addressed,
     )
     .responses(204, "Deleted", Content::Empty),
     Endpoint::new(
@@ -62,6 +67,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "/v1/data/{namespace}/bounded_counters/{key}/rights",
         "Reads a bounded counter with the rights of each region.",
         Handler::Read(BoundedCounter, |read, result| render(read, result, true)),
+        Reveals::Addressed,
     )
     .responses(200, "The value and the rights", json::<BoundedValue>()),
     Endpoint::new(
@@ -70,6 +76,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Releases the frozen rights of a region that was evicted or lost data.\n\nAll remaining \
          regions must be reachable. Repeating the request has no effect.",
         Handler::Write(BoundedCounter, RECLAIM, reclaim),
+        Reveals::Addressed,
     )
     .request_body("the body", REQUEST_BODY_BYTES_MAX, json::<Reclamation>())
     .responses(200, "The resulting value", json::<OperationEffect>()),

@@ -15,6 +15,7 @@ use crate::api::endpoints::Verb::{Delete, Get, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::{Reveals, Viewer};
 use crate::api::state::DataApi;
 use crate::api::v1::cluster::consumers::Consumers;
 use crate::api::v1::data::event_stream::{EventStream, Format, StreamOptions, Subscriber};
@@ -46,6 +47,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Streams the changes to a namespace as JSON Lines, or as Server-Sent Events if the client \
          accepts `text/event-stream`.",
         Handler::Feeds("feed.read", |api, http| Box::pin(stream(api, http))),
+        Reveals::Values,
     )
     .query(&[
         Text(
@@ -91,6 +93,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "/v1/data/{namespace}/consumers",
         "Lists the named consumers of a namespace's change feed.",
         Handler::Feeds("consumer.list", |api, http| Box::pin(list_consumers(api, http))),
+        Reveals::Settings,
     )
     .responses(200, "The consumers", json::<Consumers>()),
     Endpoint::new(
@@ -98,6 +101,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "/v1/data/{namespace}/consumers/{consumer}",
         "Stores a cursor under a name. All regions retain the changes that follow the cursor.",
         Handler::Feeds("consumer.put", |api, http| Box::pin(put_consumer(api, http))),
+        Reveals::Nothing,
     )
     .request_body("a cursor", 128 * 1024, json::<StoredCursor>())
     .responses(204, "The cursor was stored", Content::Empty),
@@ -108,6 +112,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Feeds("consumer.delete", |api, http| {
             Box::pin(delete_consumer(api, http))
         }),
+        Reveals::Nothing,
     )
     .responses(204, "The consumer was deleted", Content::Empty),
 ];
@@ -237,12 +242,12 @@ async fn stream(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
 
 /// Returns the namespace, if the client has `permission` on it.
 fn authorize(api: &DataApi, http: &HttpRequest<'_>, permission: Permission) -> Result<Namespace, Problem> {
-    Subscriber::new(api, http, selector(http)?).require(&http.caller.grant, permission, None)?;
+    Viewer::new(&api.authorizer, http).require(permission, http.namespace()?, None)?;
     http.namespace().cloned()
 }
 
 async fn list_consumers(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
-    let namespace = authorize(api, http, Permission::GetNamespace)?;
+    let namespace = http.namespace()?.clone();
     let found = api
         .feeds
         .statuses(move |id| matches!(id, ConsumerId::Feed(other, _) if *other == namespace))

@@ -7,6 +7,7 @@ use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 use crate::api::endpoints::Verb::{Delete, Get, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::v1::data::batch::{OperationEffect, text_if_large};
 use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::response::{ReadContext, keys_endpoint};
@@ -25,6 +26,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Adds to a counter and returns the new value.",
         Handler::Write(Counter, "add", add),
+        Reveals::Addressed,
     )
     .query(&[Parameter::Number(
         "ttl_seconds",
@@ -38,6 +40,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Reads a counter. Returns 0 if it does not exist.",
         Handler::Read(Counter, render),
+        Reveals::Addressed,
     )
     .responses(200, "The value in this region", json::<CounterValue>()),
     Endpoint::new(
@@ -46,6 +49,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Resets a counter by removing all additions that this region has observed. Concurrent \
          additions in other regions are preserved.",
         Handler::Write(Counter, "delete", reset),
+        Reveals::Addressed,
     )
     .responses(204, "Reset", Content::Empty),
     keys_endpoint("/v1/data/{namespace}/counters", Counter),

@@ -18,19 +18,18 @@ use tokio::time::{Instant, sleep_until};
 use crate::admission::pools::Queue;
 use crate::api::access::{self, Caller};
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::{Code, HttpResult, Problem};
+use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
+use crate::api::reveals::{Reveals, Viewer};
 use crate::api::server::OpenEndedResponse;
 use crate::api::state::{DataApi, Security};
-use crate::catalog::authorizer::PolicyBudget;
 use crate::coordinator::admitter::Admitter;
 use crate::feeds::Feed;
 use crate::feeds::json::Change;
 use crate::model::access::Grant;
 use crate::model::feed::{Event, Selector, Value};
-use crate::model::object::NULL_VERSION;
-use crate::model::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
-use crate::model::record::RecordType;
+use crate::model::policy::RequestContext;
+use crate::model::record::RecordId;
 
 /// Maximum time between an event and the next checkpoint. A cursor is much larger than most events,
 /// so a busy feed does not send a cursor with each event.
@@ -87,6 +86,7 @@ pub(super) struct Subscriber {
     authorization: Option<HeaderValue>,
     context: RequestContext,
     selector: Selector,
+    reveals: Reveals,
 }
 
 impl Subscriber {
@@ -97,6 +97,7 @@ impl Subscriber {
             authorization: http.headers.get(header::AUTHORIZATION).cloned(),
             context: http.context.cloned().unwrap_or_default(),
             selector,
+            reveals: http.endpoint.reveals,
         }
     }
 
@@ -104,58 +105,37 @@ impl Subscriber {
     /// Returns the client's current grant.
     pub(super) fn authorize_feed(&self) -> Result<Grant, Problem> {
         let grant = access::reauthenticate(&self.security, &self.caller, self.authorization.as_ref())?;
-        self.require(&grant, Permission::ListRecords, Some(&self.selector.prefix))?;
+        self.viewer(&grant)
+            .require_listing(&self.selector.namespace, self.selector.record_type)?;
         Ok(grant)
     }
 
-    pub(super) fn require(
-        &self,
-        grant: &Grant,
-        permission: Permission,
-        key: Option<&str>,
-    ) -> Result<(), Problem> {
-        if self.is_allowed(grant, &self.context, permission, key)? {
-            return Ok(());
+    fn viewer<'a>(&'a self, grant: &'a Grant) -> Viewer<'a> {
+        Viewer {
+            authorizer: &self.security.authorizer,
+            reveals: self.reveals,
+            principal: self.caller.principal,
+            grant,
+            context: Some(&self.context),
+            prefix: &self.selector.prefix,
+            is_administrative: false,
         }
-        let detail = format!(
-            "the access key does not allow {permission} on this resource: request another key from an admin"
-        );
-        Err(Problem::new(Code::Forbidden, detail))
     }
 
-    fn is_allowed(
-        &self,
-        grant: &Grant,
-        context: &RequestContext,
-        permission: Permission,
-        key: Option<&str>,
-    ) -> Result<bool, Problem> {
-        let (authorizer, identity) = (&self.security.authorizer, (self.caller.principal, Some(grant)));
-        let access = AccessRequest::for_namespace(permission, &self.selector.namespace, key);
-        Ok(
-            authorizer.evaluate(&PolicyBudget::default(), identity, context, |requester| {
-                authorizer.is_allowed(requester, &access)
-            })?,
-        )
-    }
-
-    /// Returns whether the client could read the event's value with an ordinary request.
+    /// Returns whether the client could obtain the event's key and value with ordinary requests.
     fn may_read(&self, grant: &Grant, Event { row, value, .. }: &Event) -> Result<bool, Problem> {
-        let key = Some(row.record.key.as_str());
-        if row.record.record_type != RecordType::Object {
-            return Ok(grant.policies.is_empty()
-                || self.is_allowed(grant, &self.context, Permission::GetRecord, key)?);
-        }
-        let mut context = self.context.clone();
-        if let Some(Value::Object(object)) = value {
-            let tags = object.tags.iter().cloned();
-            context
-                .values
-                .extend(tags.map(|(name, value)| (ConditionKey::ExistingObjectTag(name), value)));
-        }
-        let is_unversioned = row.sub_key.as_ref().is_some_and(|id| id.as_str() == NULL_VERSION);
-        Ok(self.is_allowed(grant, &context, Permission::GetObject, key)?
-            && (is_unversioned || self.is_allowed(grant, &context, Permission::GetObjectVersion, key)?))
+        let tags: &[(String, String)] = match value {
+            Some(Value::Object(object)) => &object.tags,
+            _ => &[],
+        };
+        // Policies refer to the namespace without its generation.
+        let record = RecordId::new(
+            self.selector.namespace.clone(),
+            row.record.record_type,
+            row.record.key.clone(),
+        );
+        let version = row.sub_key.as_ref().map(|id| id.as_str());
+        self.viewer(grant).may_see(&record, version, tags)
     }
 }
 

@@ -6,6 +6,7 @@ use utoipa::ToSchema;
 use crate::api::endpoints::Verb::{Delete, Get, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::response::{ReadContext, keys_endpoint};
 use crate::api::{errors, responses};
@@ -23,6 +24,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Enables or disables a flag.",
         Handler::Write(Flag, "put", put),
+        Reveals::Addressed,
     )
     .query(&[Parameter::Number(
         "ttl_seconds",
@@ -30,16 +32,20 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     )])
     .request_body("the body", limits::REQUEST_BODY_BYTES_MAX, json::<State>())
     .responses(204, "Written", Content::Empty),
-    Endpoint::new(Get, KEY, "Reads a flag.", Handler::Read(Flag, render)).responses(
-        200,
-        "The flag's state in this region",
-        json::<State>(),
-    ),
+    Endpoint::new(
+        Get,
+        KEY,
+        "Reads a flag.",
+        Handler::Read(Flag, render),
+        Reveals::Addressed,
+    )
+    .responses(200, "The flag's state in this region", json::<State>()),
     Endpoint::new(
         Delete,
         KEY,
         "Deletes a flag. Succeeds even if the flag does not exist.",
         Handler::Write(Flag, "delete", delete),
+        Reveals::Addressed,
     )
     .responses(204, "Deleted, or was absent", Content::Empty),
     keys_endpoint("/v1/data/{namespace}/flags", Flag),

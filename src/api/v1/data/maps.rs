@@ -10,6 +10,7 @@ use utoipa::ToSchema;
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, Parameter, json};
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::v1::data::batch::OperationEffect;
 use crate::api::v1::data::json_fields::{self, JsonFields};
 use crate::api::v1::data::operation_input::OperationInput;
@@ -37,6 +38,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Atomically sets and removes fields of a map. A field that is both set and removed \
          remains in the map.",
         Handler::Write(Map, "update", update),
+        Reveals::Addressed,
     )
     .query(TTL)
     .request_body(
@@ -55,6 +57,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Lists the fields of a map in byte order. A map that was never written is empty. Pages \
          may be shorter if values are large.",
         Handler::Read(Map, render),
+        Reveals::Addressed,
     )
     .query(PAGE)
     .responses(200, "A page of fields", json::<Fields>()),
@@ -64,6 +67,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Drops a map of any size by removing all fields that this region has observed. Concurrent \
          writes in other regions are preserved.",
         Handler::Write(Map, "delete", delete),
+        Reveals::Addressed,
     )
     .responses(204, "Dropped, or was empty", Content::Empty),
     Endpoint::new(
@@ -71,6 +75,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         FIELD,
         "Reads a field of a map.",
         Handler::Read(Map, render_field),
+        Reveals::Addressed,
     )
     .responses(
         200,
@@ -82,6 +87,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         FIELD,
         "Sets a field of a map to a JSON value, at most 100 levels deep.",
         Handler::Write(Map, "", put_field),
+        Reveals::Addressed,
     )
     .query(TTL)
     .request_body(
@@ -95,6 +101,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         FIELD,
         "Removes a field from a map. Succeeds even if the field does not exist.",
         Handler::Write(Map, "", delete_field),
+        Reveals::Addressed,
     )
     .responses(204, "Removed, or was absent", Content::Empty),
     keys_endpoint("/v1/data/{namespace}/maps", Map),

@@ -21,6 +21,7 @@ use crate::api::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, ATOLL_UNREACHABLE};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
+use crate::api::reveals::Reveals;
 use crate::api::state::DataApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::v1::data::idempotency::request_idempotency;
@@ -62,6 +63,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          The tenant's own access keys can read these settings as `/` but cannot \
          change them.",
         Handler::Namespaces("namespace.configure", |api, http| Box::pin(put(api, http))),
+        Reveals::Settings,
     )
     .request_body(
         "the body",
@@ -75,6 +77,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Returns the configuration and usage of a namespace. An unconfigured namespace has the \
          default settings.",
         Handler::Namespaces("namespace.get", |api, http| Box::pin(get(api, http))),
+        Reveals::Settings,
     )
     .responses(200, "The configuration", json::<NamespaceSettings>()),
     Endpoint::new(
@@ -85,6 +88,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          be reused at once.\n\n`acme/` (`acme%2F` in paths) drops all namespaces and buckets of \
          the tenant `acme` and revokes its access keys. Only a cluster admin can drop a tenant.",
         Handler::Namespaces("namespace.drop", |api, http| Box::pin(delete(api, http))),
+        Reveals::Settings,
     )
     .query(&[Parameter::Choice(
         "force",
@@ -98,6 +102,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Lists the namespaces that are configured or hold data, with their usage. Only \
          namespaces that the access key may read are included.",
         Handler::Namespaces("namespace.list", |api, http| Box::pin(list(api, http))),
+        Reveals::Settings,
     )
     .responses(200, "The namespaces, sorted by name", json::<NamespaceNames>()),
 ];

@@ -15,6 +15,7 @@ use crate::api::errors;
 use crate::api::headers::{self, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_MERGED_BY};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
+use crate::api::reveals::Reveals;
 use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::response::{ReadContext, keys_endpoint};
 use crate::api::v1::data::siblings::{self, Siblings};
@@ -44,6 +45,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          versions in this region or, with `Atoll-Context`, only the versions the client has read. \
          Other versions remain as siblings, or move to the conflict log under the `lww` policy.",
         Handler::Write(Register, "put", put),
+        Reveals::Addressed,
     )
     .query(&[Number(
         "ttl_seconds",
@@ -69,6 +71,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          returns all of them along with a context for the write that resolves the conflict. Under a \
          `custom:` policy, returns the merged value with that context, unless the handler fails.",
         Handler::Read(Register, render),
+        Reveals::Addressed,
     )
     .query(&[Parameter::Choice(
         "siblings",
@@ -82,6 +85,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Deletes a register. Succeeds even if the register does not exist.",
         Handler::Write(Register, "delete", delete),
+        Reveals::Addressed,
     )
     .headers(&[CONTEXT])
     .responses(204, "Deleted, or was absent", Content::Empty),

@@ -16,6 +16,7 @@ use crate::api::headers::{
 };
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::state::DataApi;
 use crate::api::v1::data::batch::{self, OperationEffect};
 use crate::api::v1::data::merging::Merged;
@@ -302,6 +303,7 @@ pub(super) const fn keys_endpoint(path: &'static str, record_type: RecordType) -
         path,
         "Lists the keys of this record type, in byte order.",
         handler,
+        Reveals::Names,
     )
     .query(KEYS)
     .responses(200, "A page of keys", json::<Keys>())

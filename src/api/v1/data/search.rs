@@ -17,6 +17,7 @@ use crate::api::endpoints::{Content, Endpoint, Handler, json};
 use crate::api::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, ATOLL_STALENESS_MS};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{Code, HttpResult, Problem};
+use crate::api::reveals::{OBJECT_PAGE_DEFAULT, Reveals};
 use crate::api::state::DataApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::v1::data::request::start_session;
@@ -33,8 +34,6 @@ use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::search::{Attribute, FoundObject, Search, SearchPage};
 
-/// Default page size. Each result costs several row reads, so pages are smaller than in a listing.
-const LIMIT_DEFAULT: usize = 100;
 /// A short page is returned once the timeout divided by this number has elapsed.
 const SHORT_PAGE_DIVISOR: u32 = 5;
 /// Number of objects that share a policy budget, which leaves 100,000 steps for each check.
@@ -47,6 +46,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
      modification time.\n\nThe bucket must have `search_index` enabled. Only objects that the \
      caller may read are returned. A page can be short or empty, so continue until `next` is null.",
     Handler::Feeds("object.search", |api, http| Box::pin(handle(api, http))),
+    Reveals::Objects,
 )
 .query(&[
     Text(
@@ -100,7 +100,9 @@ struct SearchResult {
 }
 
 async fn handle(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
-    let limit = http.query.limit(LIMIT_DEFAULT, limits::OBJECT_LISTING_MAX)?;
+    let limit = http
+        .query
+        .limit(OBJECT_PAGE_DEFAULT, limits::OBJECT_LISTING_MAX)?;
     let after = http.query.key_text("after")?.map(Key::new).transpose();
     let mut search = Search {
         bucket: http.namespace()?.clone(),
@@ -197,11 +199,6 @@ impl<'a> Collector<'a> {
         context
             .values
             .push((ConditionKey::MaxKeys, self.limit.to_string()));
-        if !self.is_allowed(&context, Permission::ListBucket, None)? {
-            let detail = "the policies do not allow s3:ListBucket for this prefix: search under a \
-                          prefix that you may list";
-            return Err(Problem::new(Code::Forbidden, detail));
-        }
         let is_enabled = api
             .namespaces
             .read(&search.bucket, NamespaceConfiguration::search_index);

@@ -9,6 +9,7 @@ use utoipa::ToSchema;
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, Parameter, json};
 use crate::api::problem::{HttpResult, Problem};
+use crate::api::reveals::Reveals;
 use crate::api::v1::data::batch::OperationEffect;
 use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::response::{ReadContext, expiration_texts, keys_endpoint};
@@ -34,6 +35,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Atomically adds and removes members of a set. A member that is both added and removed \
          remains in the set.",
         Handler::Write(Set, "update", update),
+        Reveals::Addressed,
     )
     .query(TTL)
     .request_body("the body", limits::REQUEST_BODY_BYTES_MAX, json::<SetUpdate>())
@@ -47,6 +49,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Lists the members of a set in byte order. A set that was never written is empty.",
         Handler::Read(Set, render),
+        Reveals::Addressed,
     )
     .query(PAGE)
     .responses(200, "A page of members", json::<Members>()),
@@ -56,6 +59,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Drops a set of any size by removing all members that this region has observed. Concurrent \
          writes in other regions are preserved.",
         Handler::Write(Set, "delete", delete),
+        Reveals::Addressed,
     )
     .responses(204, "Dropped, or was empty", Content::Empty),
     Endpoint::new(
@@ -63,6 +67,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         MEMBER,
         "Checks whether a member is in a set.",
         Handler::Read(Set, render_member),
+        Reveals::Addressed,
     )
     .responses(200, "The member is in the set", json::<Member<'_>>()),
     Endpoint::new(
@@ -70,6 +75,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         MEMBER,
         "Adds a member to a set. Succeeds even if the member already exists.",
         Handler::Write(Set, "", put_member),
+        Reveals::Addressed,
     )
     .query(TTL)
     .responses(204, "Added, or was already present", Content::Empty),
@@ -78,6 +84,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         MEMBER,
         "Removes a member from a set. Succeeds even if the member does not exist.",
         Handler::Write(Set, "", delete_member),
+        Reveals::Addressed,
     )
     .responses(204, "Removed, or was absent", Content::Empty),
     keys_endpoint("/v1/data/{namespace}/sets", Set),

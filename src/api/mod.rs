@@ -52,6 +52,8 @@ mod merge_handlers_test;
 mod observer;
 mod openapi;
 mod parsing;
+#[cfg(test)]
+mod parsing_memory_test;
 pub(crate) mod path;
 pub(crate) mod placements;
 #[cfg(test)]

@@ -106,6 +106,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<wire::chunks::ChunkLocation>();
     sampler.add::<wire::chunks::SegmentUsage>();
     sampler.add::<wire::consumer::Consumer>();
+    sampler.add::<wire::consumer::SinkProgress>();
     sampler.add::<wire::durability::HeldPartitions>();
     sampler.add::<wire::durability::NodeReport>();
     sampler.add::<wire::erasure::StoredPart>();

@@ -1,7 +1,7 @@
 //! Builds and removes this node's search indexes until they match the bucket settings (decision
 //! 0078). Every replica does this independently, whether or not it leads its partition.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +20,9 @@ use crate::topology::partition_table::PartitionTable;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Leaves the partition to client writes for half of the time.
 const THROTTLE: Throttle = Throttle::HALF.at_most(Duration::from_millis(100));
+
+/// Time for which the indexes of one tenant are updated before those of the next tenant.
+const TURN: Duration = Duration::from_millis(500);
 
 /// Drives the index builds and removals of the partitions that this node holds.
 pub(crate) struct SearchIndexer {
@@ -54,27 +57,55 @@ impl SearchIndexer {
         pending
     }
 
+    /// Gives each tenant one turn per round, so that a large build does not block other tenants.
     async fn run(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
-        let pending = Self::pending(&self.namespaces, &self.groups, &self.partitions);
-        let (total, mut result) = (pending.len() as u64, Ok(()));
-        for (done, (bucket, partition)) in (1..).zip(pending) {
-            // One unavailable partition must not block the other partitions.
-            if let Err(reason) = self.settle(&bucket, partition).await {
-                result = Err(format!(
-                    "failed to update a search index of partition {partition}: {reason}"
-                ));
+        let mut total = 0_u64;
+        loop {
+            let pending = Self::pending(&self.namespaces, &self.groups, &self.partitions);
+            let remaining = pending.len() as u64;
+            total = total.max(remaining);
+            if total > 0 {
+                activity.set_progress(total - remaining, Some(total));
             }
-            activity.set_progress(done, Some(total));
+            let mut deadlines = BTreeMap::new();
+            let mut has_more = false;
+            let mut result = Ok(());
+            for (bucket, partition) in pending {
+                let deadline = deadlines
+                    .entry(bucket.tenant())
+                    .or_insert_with(|| Instant::now() + TURN);
+                let started = Instant::now();
+                if let Err(reason) = self.settle(&bucket, partition, *deadline).await {
+                    // One unavailable partition must not block the other partitions.
+                    *deadline += started.elapsed();
+                    result = Err(format!(
+                        "failed to update a search index of partition {partition}: {reason}"
+                    ));
+                } else {
+                    has_more |= Instant::now() >= *deadline;
+                }
+            }
+            if !has_more {
+                if total > 0 {
+                    activity.set_progress(total, Some(total));
+                }
+                return result.map_err(external);
+            }
         }
-        result.map_err(external)
     }
 
     /// Reads the setting before every step, so that disabling an index cancels its build.
-    async fn settle(&self, bucket: &Namespace, partition: PartitionId) -> Result<(), String> {
+    async fn settle(
+        &self,
+        bucket: &Namespace,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<(), String> {
         loop {
             let is_enabled = self.namespaces.read(bucket, NamespaceConfiguration::search_index) == Some(true)
                 && !self.namespaces.is_dropped(bucket);
-            if !self.groups.holds(partition)
+            if Instant::now() >= deadline
+                || !self.groups.holds(partition)
                 || self.partitions.read(partition, |view| {
                     view.search_indexes.is_settled(bucket, is_enabled)
                 })

@@ -40,7 +40,7 @@ struct Pending<M> {
     successes_seen: Option<u64>,
 }
 
-/// The undelivered messages of a sink, numbered in the order of their arrival.
+/// The undelivered messages of a tenant, numbered in the order of their arrival.
 pub struct DeliveryQueue<M> {
     pending: BTreeMap<u64, Pending<M>>,
     next_number: u64,
@@ -86,16 +86,9 @@ impl<M> DeliveryQueue<M> {
         self.next_number += 1;
     }
 
-    /// Returns the number that the next message gets.
     #[must_use]
-    pub fn end(&self) -> u64 {
-        self.next_number
-    }
-
-    /// Returns the number below which all messages have left the queue.
-    #[must_use]
-    pub fn start(&self) -> u64 {
-        self.pending.keys().next().copied().unwrap_or(self.next_number)
+    pub fn in_flight(&self) -> usize {
+        self.in_flight
     }
 
     /// Iterates over the queued messages, oldest first.
@@ -127,15 +120,22 @@ impl<M> DeliveryQueue<M> {
                 .min_by_key(|(_, pending)| pending.failures)?,
             false => due.next()?,
         };
-        let pending = self.pending.get_mut(&number)?;
-        (pending.is_in_flight, self.in_flight) = (true, self.in_flight + 1);
-        Some((number, &pending.message))
+        self.mark_in_flight(number);
+        Some((number, &self.pending.get(&number)?.message))
     }
 
-    pub fn on_success(&mut self, number: u64) {
-        (self.in_flight, self.successes, self.consecutive_failures) =
-            (self.in_flight - 1, self.successes + 1, 0);
-        self.remove(number);
+    /// Withholds a waiting message, and later messages with its key, until it fails or is removed.
+    pub fn mark_in_flight(&mut self, number: u64) {
+        if let Some(pending) = self.pending.get_mut(&number) {
+            pending.is_in_flight = true;
+            self.in_flight += 1;
+        }
+    }
+
+    pub fn on_success(&mut self, number: u64) -> Option<M> {
+        self.successes += 1;
+        self.consecutive_failures = 0;
+        self.remove(number)
     }
 
     /// Schedules a retry. Returns the message if it has been rejected too often, in which case the
@@ -162,8 +162,10 @@ impl<M> DeliveryQueue<M> {
         None
     }
 
-    pub fn remove(&mut self, number: u64) {
-        self.pending.remove(&number);
+    pub fn remove(&mut self, number: u64) -> Option<M> {
+        let pending = self.pending.remove(&number)?;
+        self.in_flight -= usize::from(pending.is_in_flight);
+        Some(pending.message)
     }
 }
 
@@ -192,7 +194,7 @@ mod tests {
                 }
             }
         }
-        assert_eq!(queue.start(), queue.end());
+        assert_eq!(queue.messages().len(), 0);
         (delivered, dead, failures)
     }
 

@@ -4,7 +4,6 @@
 //! instead, so a replay neither reverts a later change nor discloses erased data.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +15,7 @@ use crate::model::delivery::FailureKind;
 use crate::model::errors::RegionError;
 use crate::model::feed::{Event, Selector};
 use crate::model::hlc::WallTime;
-use crate::model::ids::{Namespace, PartitionId, RegionId, SinkName};
+use crate::model::ids::{Namespace, PartitionId, RegionId, SinkName, Tenant};
 use crate::model::partitioning::partition_of;
 use crate::ports::store::Store;
 use crate::sinks::destination::{Destination, SendError};
@@ -26,8 +25,12 @@ use crate::storage::partition::ReadError;
 use crate::wire::keys::row::RowKey;
 use crate::wire::log_requests::LogRequest;
 
-/// Maximum number of dead letters per sink. Further rejected events stay in the log and are retried.
+/// Maximum number of dead letters per sink and tenant. Further rejected events are retried.
 const LETTERS_MAX: usize = 10_000;
+/// Minimum interval between counts by tenant, which read every dead letter.
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of dead letters that a count holds in memory.
+const RECOUNT_PAGE_SIZE: usize = 500;
 /// Time after which a dead letter is deleted, which is the maximum retention of Amazon SQS.
 const RETENTION: Duration = Duration::from_secs(14 * 24 * 3600);
 /// Time after which a replay request starts no further deliveries.
@@ -86,22 +89,67 @@ fn key(sink: SinkName, id: &str) -> String {
     format!("dead-letter:{sink}:{id}")
 }
 
+/// Enforces the limit on each tenant's dead letters.
+#[derive(Default)]
+pub(super) struct LetterCounts {
+    by_tenant: BTreeMap<Option<Tenant>, usize>,
+    /// Differs from the stored number after a replay, an expiration or a write by another region.
+    total: usize,
+    counted_at: Option<Instant>,
+}
+
+impl LetterCounts {
+    /// Counts a new dead letter. Returns `false` if the tenant has reached its limit.
+    pub(super) fn admit(&mut self, tenant: Option<Tenant>) -> bool {
+        let count = self.by_tenant.entry(tenant).or_default();
+        if *count >= LETTERS_MAX {
+            return false;
+        }
+        *count += 1;
+        self.total += 1;
+        true
+    }
+
+    /// Corrects the counts if they may be outdated. Returns the number of stored dead letters.
+    pub(super) async fn refresh(&mut self, sinks: &Sinks, sink: SinkName) -> Result<usize, RegionError> {
+        let total = sinks.count_dead_letters(sink).await?;
+        // A tenant at its limit may have been dropped.
+        let is_current = total == self.total && self.by_tenant.values().all(|count| *count < LETTERS_MAX);
+        if is_current || self.counted_at.is_some_and(|at| at.elapsed() < RECOUNT_INTERVAL) {
+            return Ok(total);
+        }
+        self.by_tenant.clear();
+        let mut after: Option<String> = None;
+        loop {
+            let page = sinks
+                .dead_letters(sink, (None, after.as_deref()), RECOUNT_PAGE_SIZE)
+                .await?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.id.clone());
+            for letter in &page {
+                let Some(event) = &letter.event else { continue };
+                let tenant = event.row.record.namespace.tenant();
+                let generation = tenant.map(|tenant| sinks.namespaces.tenant_generation(tenant));
+                if letter.failed_at >= generation.unwrap_or_default().wall() {
+                    *self.by_tenant.entry(tenant).or_default() += 1;
+                }
+            }
+        }
+        self.total = total;
+        self.counted_at = Some(Instant::now());
+        Ok(total)
+    }
+}
+
 impl Sinks {
-    /// Stores a dead letter. Returns `false` if the queue is full.
     pub(super) async fn store_dead_letter(
         &self,
         sink: SinkName,
         letter: DeadLetter,
-    ) -> Result<bool, RegionError> {
-        let count = &self.counters.sinks.get(sink).dead_letters;
-        if letter.event.is_some() && count.load(Ordering::Relaxed) >= LETTERS_MAX as u64 {
-            return Ok(false);
-        }
+    ) -> Result<(), RegionError> {
         let write = iam_values::put(&key(sink, &letter.id), &letter)
             .expiring_at(Some(letter.failed_at.plus(RETENTION)));
-        self.iam.write_all(vec![write]).await?;
-        count.fetch_add(1, Ordering::Relaxed);
-        Ok(true)
+        self.iam.write_all(vec![write]).await
     }
 
     pub(crate) async fn count_dead_letters(&self, sink: SinkName) -> Result<usize, RegionError> {
@@ -215,7 +263,7 @@ impl Sinks {
         Ok(Message::for_change(event, self.placement))
     }
 
-    async fn read<T: Send + 'static>(
+    pub(super) async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn Store) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, RegionError> {
@@ -224,5 +272,19 @@ impl Sinks {
             .catch_up_with_configuration(&Namespace::iam())
             .await?;
         Ok(self.log.database.run(read).await??)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_tenant_has_its_own_limit() {
+        let mut counts = LetterCounts::default();
+        for tenant in ["acme".parse::<Tenant>().ok(), "globex".parse().ok(), None] {
+            assert!((0..LETTERS_MAX).all(|_| counts.admit(tenant)));
+            assert!(!counts.admit(tenant));
+        }
     }
 }

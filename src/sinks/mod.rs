@@ -5,9 +5,11 @@
 //!
 //! - `service` starts the deliveries for which this node is responsible.
 //! - `pipeline` reads the log, sends messages and stores its position.
+//! - `backlog` holds the undelivered events of one tenant.
 //! - `message` renders events, and `destination` speaks the protocols.
 //! - `dead_letters` stores, lists and replays rejected events.
 
+mod backlog;
 mod dead_letters;
 mod destination;
 mod message;

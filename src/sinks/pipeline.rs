@@ -12,37 +12,35 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep};
 
+use crate::catalog::iam_values;
 use crate::config::{Delivery, SinkConfig};
 use crate::model::bucket::ObjectQuery;
-use crate::model::delivery::DeliveryQueue;
 use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::feed::{Cursor, Position, Value};
-use crate::model::ids::{PartitionId, RegionId};
+use crate::model::ids::{Namespace, PartitionId, RegionId, Tenant};
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::model::vector::VersionVector;
 use crate::ports::clock::Clock as _;
-use crate::sinks::dead_letters::DeadLetter;
+use crate::sinks::backlog::{Backlog, PageStart, RETRY_POLL_INTERVAL};
+use crate::sinks::dead_letters::{DeadLetter, LetterCounts};
 use crate::sinks::destination::{Destination, SendError};
 use crate::sinks::message::Message;
 use crate::sinks::service::Sinks;
 use crate::supervision::{Activity, external};
 use crate::telemetry::counts::SinkCounts;
 use crate::topology::log_watchers::Watch;
-use crate::wire::consumer::ConsumerId;
-use crate::wire::log_requests::{LogFilter, LogRequest};
+use crate::wire::consumer::{Consumer, ConsumerId, SINK_PROGRESS_PREFIX, SinkProgress};
+use crate::wire::log_requests::{LogFilter, LogPage, LogRequest};
 
-/// Number of queued messages at which the pipeline stops reading the log.
-const QUEUED_MESSAGES_MAX: usize = 1024;
-/// Size of the queued messages at which the pipeline stops reading the log.
-const QUEUED_BYTES_MAX: usize = 8 << 20;
-/// Maximum number of positions that wait for earlier messages. Beyond that, the last one is updated.
-const MARKS_MAX: usize = 1024;
+/// Maximum number of tenants whose own position is stored. A position takes a few kilobytes.
+const STORED_POSITIONS_MAX: usize = 32;
+/// Time after which a [`SinkProgress`] record that is no longer updated is deleted.
+const PROGRESS_RETENTION: Duration = Duration::from_secs(14 * 24 * 3600);
 /// Interval between updates of the stored position, which bounds the duplicates after a crash.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between checks for retries that are due.
-const RETRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause between two passes over the logs, so that a busy node reads several commits at once.
 const READ_PAUSE: Duration = Duration::from_millis(10);
 
@@ -54,11 +52,13 @@ pub(super) struct Pipeline<'a> {
     counts: Arc<SinkCounts>,
     watch: Watch,
     last_read: PartitionId,
-    queue: DeliveryQueue<Arc<Message>>,
+    /// Every event up to this position is either delivered or part of a backlog.
     read: Position,
-    /// The positions that take effect once all messages below a number have left the queue.
-    marks: BTreeMap<u64, BTreeMap<PartitionId, VersionVector>>,
-    delivered: Position,
+    backlogs: BTreeMap<Option<Tenant>, Backlog>,
+    /// The last tenant whose events were read again.
+    last_reread: Option<Tenant>,
+    letters: LetterCounts,
+    has_advanced: bool,
 }
 
 impl<'a> Pipeline<'a> {
@@ -83,10 +83,11 @@ impl<'a> Pipeline<'a> {
             counts: sinks.counters.sinks.get(config.name),
             watch: partitions.watchers.watch(None),
             last_read: PartitionId(0),
-            queue: DeliveryQueue::new(config.max_attempts),
-            read: position.clone(),
-            marks: BTreeMap::new(),
-            delivered: position,
+            read: position,
+            backlogs: BTreeMap::new(),
+            last_reread: None,
+            letters: LetterCounts::default(),
+            has_advanced: false,
         };
         for (index, partition) in partitions.ids().enumerate() {
             pipeline.watch.mark(partition);
@@ -96,37 +97,83 @@ impl<'a> Pipeline<'a> {
             }
         }
         if is_new {
-            pipeline.delivered.clone_from(&pipeline.read);
             pipeline.store().await?;
+        } else {
+            pipeline.resume().await?;
         }
         Ok(pipeline)
     }
 
+    fn progress_key(&self) -> String {
+        format!("{SINK_PROGRESS_PREFIX}{}/{}", self.config.name, self.region)
+    }
+
+    /// Advances each tenant from the consumer's position to its own.
+    async fn resume(&mut self) -> Result<(), RegionError> {
+        let key = self.progress_key();
+        let reading = self
+            .sinks
+            .read(move |store| iam_values::get::<SinkProgress>(store, &key));
+        let Some(progress) = reading.await? else {
+            return Ok(());
+        };
+        let lowest = self.read.clone();
+        let advanced = |cursor: &Cursor| {
+            let mut position = lowest.clone();
+            for (vector, stored) in position.iter_mut().zip(&cursor.position) {
+                vector.merge(stored);
+            }
+            position
+        };
+        self.read = advanced(&progress.read);
+        for (tenant, cursor) in progress.behind {
+            let mut backlog = Backlog::new(self.config.max_attempts);
+            for (partition, position) in self.sinks.log.partitions.ids().zip(advanced(&cursor)) {
+                if !position.covers_all(&self.read[usize::from(partition.0)]) {
+                    backlog.unread.insert(partition, position);
+                }
+            }
+            self.backlogs.insert(tenant, backlog);
+        }
+        Ok(())
+    }
+
     /// Delivers events. Returns only once all events of a removed region have been delivered.
     pub(super) async fn run(mut self) -> Result<(), RegionError> {
-        let (sinks, destination) = (self.sinks, &Destination::new(self.config.clone(), self.region));
-        let is_inherited = self.region != sinks.log.identity.region;
-        let (mut in_flight, mut stored_at, mut read_at) =
-            (FuturesUnordered::new(), Instant::now(), Instant::now());
+        let sinks = self.sinks;
+        let destination = &Destination::new(self.config.clone(), self.region);
+        let mut in_flight = FuturesUnordered::new();
+        let mut storing = FuturesUnordered::new();
+        let mut stored_at = Instant::now();
+        let mut read_at = Instant::now();
         loop {
-            while let Some((number, message)) = self.queue.take_due(sinks.log.clock.tick()) {
-                let message = Arc::clone(message);
-                in_flight.push(
-                    async move { sinks.send(destination, &message).await }
-                        .map(move |result| (number, result)),
-                );
+            for (&tenant, backlog) in &mut self.backlogs {
+                while let Some((number, message)) = backlog.take_due(sinks.log.clock.tick(), in_flight.len())
+                {
+                    in_flight.push(async move { (tenant, number, sinks.send(destination, &message).await) });
+                }
             }
+            let can_reread = self.next_reread().is_some();
             let readable = async {
-                self.watch.changed().await;
+                if !can_reread {
+                    self.watch.changed().await;
+                }
                 if Instant::now() < read_at {
                     tokio::time::sleep_until(read_at).await;
                 }
             };
             tokio::select! {
                 biased;
-                Some((number, result)) = in_flight.next() => self.on_result(number, result).await?,
-                () = readable, if self.has_room() => {
+                Some((tenant, number, result)) = in_flight.next() => {
+                    if let Some(letter) = self.on_result(tenant, number, result) {
+                        let write = sinks.store_dead_letter(self.config.name, letter);
+                        storing.push(write.map(move |result| (tenant, number, result)));
+                    }
+                }
+                Some((tenant, number, result)) = storing.next() => self.on_stored(tenant, number, result)?,
+                () = readable => {
                     let previous = self.last_read;
+                    self.reread_page().await?;
                     self.read_page().await?;
                     if self.last_read <= previous {
                         read_at = Instant::now() + READ_PAUSE;
@@ -137,139 +184,248 @@ impl<'a> Pipeline<'a> {
             if stored_at.elapsed() >= STORE_INTERVAL {
                 self.checkpoint().await?;
                 stored_at = Instant::now();
-                let list = sinks.log.peers.list();
-                let mut positions = sinks.log.partitions.ids().zip(&self.read);
-                if is_inherited
-                    && self.queue.messages().len() == 0
-                    && positions.all(|(partition, read)| list.has_final_changes(partition, read))
-                {
+                if self.is_finished() {
                     return Ok(());
                 }
             }
         }
     }
 
-    fn has_room(&self) -> bool {
-        let messages = self.queue.messages();
-        messages.len() < QUEUED_MESSAGES_MAX
-            && messages.map(|message| message.body.len()).sum::<usize>() < QUEUED_BYTES_MAX
+    fn is_finished(&self) -> bool {
+        let log = &self.sinks.log;
+        let list = log.peers.list();
+        let mut positions = log.partitions.ids().zip(&self.read);
+        self.region != log.identity.region
+            && self.backlogs.is_empty()
+            && positions.all(|(partition, read)| list.has_final_changes(partition, read))
     }
 
+    fn backlog(&mut self, tenant: Option<Tenant>) -> &mut Backlog {
+        let attempts = self.config.max_attempts;
+        self.backlogs
+            .entry(tenant)
+            .or_insert_with(|| Backlog::new(attempts))
+    }
+
+    fn queued_bytes(&self) -> usize {
+        self.backlogs.values().map(Backlog::queued_bytes).sum()
+    }
+
+    /// Reads new events of all tenants. Events for which a tenant has no room stay in the log.
     async fn read_page(&mut self) -> Result<(), RegionError> {
         let Some(partition) = self.watch.take_after(self.last_read) else {
             return Ok(());
         };
-        let (index, config) = (usize::from(partition.0), self.config);
-        let origin = (config.delivery == Delivery::Origin).then_some(self.region);
-        let filter = LogFilter::Sink {
-            name: config.name,
-            namespaces: config.namespaces.clone(),
-            origin,
-        };
-        let page = self
-            .sinks
-            .log
-            .request(partition, LogRequest::Read(self.read[index].clone(), filter))
-            .await?;
-        if page.has_gap {
-            tracing::error!(sink = %config.name, %partition, "events may have been lost, because the log no longer has the changes that follow the sink's position");
-            self.sinks
-                .store_dead_letter(
-                    config.name,
-                    DeadLetter::for_gap(self.region, partition, self.sinks.log.clock.latest_time()),
-                )
-                .await?;
-        }
+        let index = usize::from(partition.0);
+        let start = Arc::new(PageStart {
+            partition,
+            position: self.read[index].clone(),
+        });
+        let page = self.request(&start, self.config.namespaces.clone()).await?;
         if !page.is_last {
             self.watch.mark(partition);
         }
-        let notifications = page
-            .notifications
-            .into_iter()
-            .filter(|(_, _, event)| config.accepts(&event.row.record.namespace));
-        let placement = self.sinks.placement;
-        let notifications = notifications.filter_map(|found| Message::for_notification(found, placement));
-        let changes = page
-            .events
-            .into_iter()
-            .filter_map(|event| Message::for_change(event, placement));
-        for message in notifications.chain(changes) {
-            self.queue.push(message.key(), Arc::new(message));
-        }
-        if page.has_activity {
-            let merged = (self.marks.len() >= MARKS_MAX)
-                .then(|| self.marks.pop_last())
-                .flatten();
-            let mark = self
-                .marks
-                .entry(self.queue.end())
-                .or_insert(merged.unwrap_or_default().1);
-            mark.insert(partition, page.position.clone());
-        }
-        (self.read[index], self.last_read) = (page.position, partition);
-        Ok(())
-    }
-
-    async fn on_result(&mut self, number: u64, result: Result<(), SendError>) -> Result<(), RegionError> {
-        let Err(SendError { kind, reason }) = result else {
-            self.queue.on_success(number);
-            self.counts.delivered.increment();
-            self.activity.record_success();
-            return Ok(());
-        };
-        let clock = &self.sinks.log.clock;
-        self.counts.failures.increment();
-        self.activity
-            .record_error(&external(format!("failed to deliver an event: {reason}")));
-        if let Some(message) = self.queue.on_failure(number, kind, clock.tick()) {
-            let letter = DeadLetter::new(message, self.region, reason, clock.latest_time());
-            if self.sinks.store_dead_letter(self.config.name, letter).await? {
-                self.queue.remove(number);
+        self.has_advanced |= page.has_activity;
+        self.read[index].clone_from(&page.position);
+        self.last_read = partition;
+        let shared_bytes = self.queued_bytes();
+        for (tenant, messages) in self.render(page) {
+            let backlog = self.backlog(tenant);
+            if backlog.has_room(shared_bytes) && !backlog.unread.contains_key(&partition) {
+                backlog.extend(&start, messages);
+            } else {
+                backlog
+                    .unread
+                    .entry(partition)
+                    .or_insert_with(|| start.position.clone());
             }
         }
         Ok(())
     }
 
-    /// Updates the metrics, and stores the position if it has advanced.
+    /// Returns a tenant that has room for events that were left in the log. Tenants take turns.
+    fn next_reread(&self) -> Option<&Option<Tenant>> {
+        let shared_bytes = self.queued_bytes();
+        self.backlogs
+            .iter()
+            .filter(|(_, backlog)| !backlog.unread.is_empty() && backlog.has_room(shared_bytes))
+            .map(|(tenant, _)| tenant)
+            .min_by_key(|tenant| **tenant <= self.last_reread)
+    }
+
+    /// Queues events that [`Self::read_page`] left in the log.
+    async fn reread_page(&mut self) -> Result<(), RegionError> {
+        let Some(&tenant) = self.next_reread() else {
+            return Ok(());
+        };
+        let Some(start) = self.backlog(tenant).take_unread() else {
+            return Ok(());
+        };
+        self.last_reread = tenant;
+        let mut namespaces = self.config.namespaces.clone();
+        namespaces.retain(|namespace| namespace.tenant() == tenant);
+        let page = self.request(&start, namespaces).await?;
+        self.has_advanced |= page.has_activity;
+        let read = &self.read[usize::from(start.partition.0)];
+        let mut position = page.position.clone();
+        let mut messages = self.render(page).remove(&tenant).unwrap_or_default();
+        // `read_page` will queue the later events.
+        position.intersect(read);
+        messages.retain(|message| {
+            message
+                .event
+                .change
+                .is_some_and(|change| read.covers(&change.dot))
+        });
+        if !position.covers_all(read) {
+            self.backlog(tenant).unread.insert(start.partition, position);
+        }
+        self.backlog(tenant).extend(&Arc::new(start), messages);
+        Ok(())
+    }
+
+    /// Reads a page of the log, and stores a notice if it follows a gap.
+    async fn request(&self, start: &PageStart, namespaces: Vec<Namespace>) -> Result<LogPage, RegionError> {
+        let name = self.config.name;
+        let partition = start.partition;
+        let origin = (self.config.delivery == Delivery::Origin).then_some(self.region);
+        let request = LogRequest::Read(
+            start.position.clone(),
+            LogFilter::Sink {
+                name,
+                namespaces,
+                origin,
+            },
+        );
+        let page = self.sinks.log.request(partition, request).await?;
+        if page.has_gap {
+            tracing::error!(sink = %name, %partition, "events may have been lost, because the log no longer has the changes that follow the sink's position");
+            let notice = DeadLetter::for_gap(self.region, partition, self.sinks.log.clock.latest_time());
+            self.sinks.store_dead_letter(name, notice).await?;
+        }
+        Ok(page)
+    }
+
+    fn render(&self, page: LogPage) -> BTreeMap<Option<Tenant>, Vec<Message>> {
+        let placement = self.sinks.placement;
+        let notifications = page
+            .notifications
+            .into_iter()
+            .filter(|(_, _, event)| self.config.accepts(&event.row.record.namespace))
+            .filter_map(|found| Message::for_notification(found, placement));
+        let changes = page
+            .events
+            .into_iter()
+            .filter_map(|event| Message::for_change(event, placement));
+        let mut messages = BTreeMap::<_, Vec<_>>::new();
+        for message in notifications.chain(changes) {
+            let tenant = message.event.row.record.namespace.tenant();
+            messages.entry(tenant).or_default().push(message);
+        }
+        messages
+    }
+
+    /// Records the result of a delivery. Returns the dead letter to store, if any.
+    fn on_result(
+        &mut self,
+        tenant: Option<Tenant>,
+        number: u64,
+        result: Result<(), SendError>,
+    ) -> Option<DeadLetter> {
+        let Err(SendError { kind, reason }) = result else {
+            self.backlog(tenant).on_success(number);
+            self.has_advanced = true;
+            self.counts.delivered.increment();
+            self.activity.record_success();
+            return None;
+        };
+        self.counts.failures.increment();
+        let owner = tenant
+            .map(|tenant| format!(" of tenant {tenant}"))
+            .unwrap_or_default();
+        self.activity
+            .record_error(&external(format!("failed to deliver an event{owner}: {reason}")));
+        let now = self.sinks.log.clock.tick();
+        let message = self.backlog(tenant).on_failure(number, kind, now)?;
+        if !self.letters.admit(tenant) {
+            return None;
+        }
+        self.backlog(tenant).hold(number);
+        Some(DeadLetter::new(
+            &message,
+            self.region,
+            reason,
+            self.sinks.log.clock.latest_time(),
+        ))
+    }
+
+    /// Removes a message whose dead letter was stored.
+    fn on_stored(
+        &mut self,
+        tenant: Option<Tenant>,
+        number: u64,
+        result: Result<(), RegionError>,
+    ) -> Result<(), RegionError> {
+        result?;
+        self.backlog(tenant).remove(number);
+        self.has_advanced = true;
+        Ok(())
+    }
+
+    /// Updates the metrics, and stores the positions if they have advanced.
     async fn checkpoint(&mut self) -> Result<(), RegionError> {
-        let oldest = self
-            .queue
-            .messages()
-            .filter_map(|message| Some(message.event.change?.hlc.wall()))
-            .min();
-        if oldest.is_none() {
+        self.backlogs.retain(|_, backlog| !backlog.is_empty());
+        if self.backlogs.is_empty() {
             self.activity.record_success();
         }
-        let age_ms = oldest.map_or(0, |oldest| self.sinks.log.clock.now().millis_since(oldest));
-        self.counts.oldest_age_ms.store(age_ms, Ordering::Relaxed);
-        self.counts.dead_letters.store(
-            self.sinks.count_dead_letters(self.config.name).await? as u64,
-            Ordering::Relaxed,
-        );
-        let waiting = self.marks.split_off(&(self.queue.start() + 1));
-        let reached = std::mem::replace(&mut self.marks, waiting);
-        if reached.is_empty() {
-            return Ok(());
+        self.report_lag();
+        let letters = self.letters.refresh(self.sinks, self.config.name).await?;
+        self.counts.dead_letters.store(letters as u64, Ordering::Relaxed);
+        if std::mem::take(&mut self.has_advanced) {
+            self.store().await?;
         }
-        for (partition, position) in reached.into_values().flatten() {
-            self.delivered[usize::from(partition.0)] = position;
+        Ok(())
+    }
+
+    fn report_lag(&self) {
+        let now = self.sinks.log.clock.now();
+        let mut oldest_age_ms = 0_u64;
+        let mut ages_ms = BTreeMap::<Tenant, u64>::new();
+        for (tenant, backlog) in &self.backlogs {
+            let age_ms = backlog.oldest().map_or(0, |oldest| now.millis_since(oldest));
+            oldest_age_ms = oldest_age_ms.max(age_ms);
+            ages_ms.extend(tenant.map(|tenant| (tenant, age_ms)));
         }
-        self.store().await
+        self.counts.oldest_age_ms.store(oldest_age_ms, Ordering::Relaxed);
+        *self.counts.tenant_ages_ms.lock() = ages_ms;
     }
 
     async fn store(&self) -> Result<(), RegionError> {
-        let cursor = Cursor {
-            position: self.delivered.clone(),
+        let read = Cursor {
+            position: self.read.clone(),
             ..Cursor::default()
         };
-        self.sinks
-            .iam
-            .store_consumer(
-                ConsumerId::Sink(self.config.name, self.region),
-                cursor,
-                self.sinks.log.clock.latest_time(),
-            )
-            .await
+        let mut consumer = Consumer {
+            id: ConsumerId::Sink(self.config.name, self.region),
+            cursor: read.clone(),
+            updated_at: self.sinks.log.clock.latest_time(),
+        };
+        let mut behind = Vec::new();
+        for (&tenant, backlog) in &self.backlogs {
+            backlog.lower(&mut consumer.cursor.position);
+            let mut cursor = Cursor::default();
+            if behind.len() < STORED_POSITIONS_MAX {
+                cursor.position.clone_from(&self.read);
+                backlog.lower(&mut cursor.position);
+            }
+            behind.push((tenant, cursor));
+        }
+        let mut writes = vec![iam_values::put(&consumer.id.key(), &consumer)];
+        if self.sinks.log.peers.levels.active() >= FeatureLevel::V3 {
+            let write = iam_values::put(&self.progress_key(), &SinkProgress { read, behind });
+            writes.push(write.expiring_at(Some(consumer.updated_at.plus(PROGRESS_RETENTION))));
+        }
+        self.sinks.iam.write_all(writes).await
     }
 }
 

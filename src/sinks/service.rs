@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use crate::catalog::consumers::ConsumerCatalog;
 use crate::catalog::iam_values;
+use crate::catalog::namespaces::NamespaceCatalog;
 use crate::config::{Delivery, SinkConfig};
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::iam::IamRecords;
@@ -33,6 +34,7 @@ pub(crate) struct Sinks {
     pub(crate) placement: Option<PlacementId>,
     pub(crate) configs: Vec<SinkConfig>,
     pub(crate) consumers: Arc<ConsumerCatalog>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) counters: Arc<NodeCounters>,
     pub(crate) log: Arc<RegionLog>,
     pub(crate) iam: Arc<IamRecords>,
@@ -71,6 +73,7 @@ impl Sinks {
         if regions.is_empty() {
             let counts = self.counters.sinks.get(config.name);
             counts.oldest_age_ms.store(0, Ordering::Relaxed);
+            counts.tenant_ages_ms.lock().clear();
             counts.dead_letters.store(0, Ordering::Relaxed);
         }
         let pipelines = regions.iter().map(|&region| async move {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::model::feed::Cursor;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{
-    BackupName, ConsumerName, Namespace, PartitionId, RegionId, ReplicaId, Seq, SinkName,
+    BackupName, ConsumerName, Namespace, PartitionId, RegionId, ReplicaId, Seq, SinkName, Tenant,
 };
 use crate::model::limits;
 use crate::model::record::RecordId;
@@ -18,6 +18,8 @@ use crate::wire::codec;
 
 /// Key prefix of [`Consumer`] records.
 pub const PREFIX: &str = "consumer:";
+/// Key prefix of [`SinkProgress`] records.
+pub const SINK_PROGRESS_PREFIX: &str = "sink-progress:";
 /// Key of the record that exists while change feeds are in use. Its value is its expiration time.
 pub const FEED_LEASE: &str = "feed-lease";
 /// Key of the record that holds the time until which unsealed cursors are accepted.
@@ -58,10 +60,20 @@ pub struct Consumer {
     pub updated_at: WallTime,
 }
 
-/// Returns whether a record stores a [`Consumer`].
+/// The deliveries that a sink has completed beyond the position of its [`Consumer`] (decision 0122).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SinkProgress {
+    /// The position of every tenant that is not in `behind`.
+    pub read: Cursor,
+    /// The tenants with undelivered events. An empty position stands for that of the consumer.
+    pub behind: Vec<(Option<Tenant>, Cursor)>,
+}
+
+/// Returns whether a record stores the position of a consumer.
 #[must_use]
 pub fn is_consumer(record: &RecordId) -> bool {
-    record.namespace.is_system() && record.key.as_str().starts_with(PREFIX)
+    let key = record.key.as_str();
+    record.namespace.is_system() && (key.starts_with(PREFIX) || key.starts_with(SINK_PROGRESS_PREFIX))
 }
 
 /// A cursor that lists each replica ID once.

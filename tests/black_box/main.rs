@@ -77,6 +77,7 @@ mod tenant_jwt;
 mod tenant_quota;
 mod tenant_routes;
 mod tenant_sessions;
+mod tenant_sinks;
 mod tenant_tokens;
 mod traces;
 mod visibility;

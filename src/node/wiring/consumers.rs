@@ -80,7 +80,7 @@ pub(crate) fn build(
     };
     Ok(LogConsumers {
         feeds: component!(Feeds: node.{access, scope, namespaces, consumers, health}, log, iam, retention, frontier, placement),
-        sinks: component!(Sinks: node.{consumers, counters}, configs, log, iam, admitter, objects, placement),
+        sinks: component!(Sinks: node.{namespaces, consumers, counters}, configs, log, iam, admitter, objects, placement),
         backups: Arc::new(backups),
     })
 }

@@ -31,6 +31,7 @@ const OPERATIONAL_PREFIXES: [&str; 9] = [
     "consumer:backup/",
     "consumer:sink/",
     "dns-drain/",
+    "feed-",
     proxied::PREFIX,
     "restore",
     "sink-progress:",

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::catalog::iam_values;
 use crate::model::digest::DigestSum;
 use crate::model::hlc::WallTime;
-use crate::model::ids::PartitionId;
+use crate::model::ids::{Namespace, PartitionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::ports::store::{Family, Store};
 use crate::storage::partition::{LogTail, NextEntry, ReadError, scan};
@@ -132,6 +132,14 @@ impl ConsumerCatalog {
     /// Returns the time until which unsealed cursors are accepted, if it has been recorded.
     pub(crate) fn unsealed_deadline(&self) -> Result<Option<WallTime>, ReadError> {
         iam_values::get(self.store.as_ref(), consumer::UNSEALED_DEADLINE)
+    }
+
+    /// Returns `false` if the namespace belongs to a tenant that has never opened a feed.
+    pub(crate) fn uses_feeds(&self, namespace: &Namespace) -> Result<bool, ReadError> {
+        let Some(key) = consumer::feed_user_key(namespace) else {
+            return Ok(true);
+        };
+        Ok(iam_values::get::<WallTime>(self.store.as_ref(), &key)?.is_some())
     }
 
     /// Returns the first entry of a partition's log that a consumer has not read.

@@ -5,6 +5,7 @@
 //! the region has been cleared, so nothing can bring the values back after the compaction.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +16,11 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::replicas::Replicas;
 use crate::erasure::records::ErasureRecords;
 use crate::erasure::repeater::markers;
+use crate::maintenance::holds::{ERASURE_DELAY_MS_MAX, REGISTRATION_TIME, RETENTION_DURING_ERASURE};
+use crate::maintenance::redaction::{Readers, Redactor, Selection};
 use crate::model::chunk::{ChunkId, ChunkOwner};
 use crate::model::erasure::{Erasure, ErasureId, Job, Keys, NodeProgress, Part, Scope, Stage, Vectors};
-use crate::model::ids::{Namespace, PartitionId};
+use crate::model::ids::{LogIndex, Namespace, PartitionId};
 use crate::model::partition_set::PartitionScope;
 use crate::model::quarantine::{Remainder, Uptime};
 use crate::model::raft::RaftIndex;
@@ -26,6 +29,7 @@ use crate::model::rows::Row;
 use crate::objects::Sweeper;
 use crate::packs::{Compactor, ErasureProgress};
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
+use crate::ports::clock::ClusterClock;
 use crate::ports::error_chain;
 use crate::ports::store::{Durability, Store, commit};
 use crate::region::LogPurger;
@@ -49,6 +53,12 @@ const COMPACTION_THROTTLE: Throttle = Throttle::new(3);
 
 /// Maximum interval between checks of the unknown data that an erasure is waiting for.
 const RECHECK_INTERVAL_MAX: Duration = Duration::from_secs(300);
+
+/// Time for which an erasure redacts the logs before it yields to the other erasures.
+const REDACTION_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The status of a node whose logs still have erased values.
+const LOG_BLOCKER: &str = "waiting for all regions and consumers to acknowledge the replication log";
 
 /// Returns the status of a node that has to keep `remainder`.
 fn waiting_detail(remainder: &Remainder) -> String {
@@ -78,6 +88,10 @@ type Blocker = Option<String>;
 struct Round {
     /// Whether the conflict log has been cleaned while the deletes were outstanding.
     has_hidden_conflicts: bool,
+    /// Time at which this node had applied the deletes.
+    deleted_at: Option<Instant>,
+    /// The entries of each log that may still have erased values.
+    unredacted: BTreeMap<PartitionId, Range<LogIndex>>,
     /// Each partition's Raft index at a time when its rows had no erased values.
     raft_indexes: Option<BTreeMap<PartitionId, RaftIndex>>,
     is_cleared: bool,
@@ -102,6 +116,9 @@ pub(crate) struct Purger {
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) chunks: Arc<NodeChunks>,
     pub(crate) replicas: Arc<Replicas>,
+pub(crate) clock: Arc<ClusterClock>,
+pub(crate) feed_retention: Duration,
+pub(crate) redactor: Arc<Redactor>,
     pub(crate) sweeper: Arc<Sweeper>,
     pub(crate) compactor: Compactor,
     /// Indexed by partition ID.
@@ -197,6 +214,9 @@ impl Purger {
         if let Some(blocker) = self.check_partitions(barriers).await? {
             return Ok(Some(blocker));
         }
+if !Box::pin(self.clear_logs(&erasure.job, barriers, round)).await? {
+return Ok(Some(LOG_BLOCKER.to_owned()));
+}
         if round.raft_indexes.is_none() {
             if !self.clear_outcomes(erasure).await? {
                 return Ok(Some("removing idempotency records".to_owned()));
@@ -222,8 +242,8 @@ impl Purger {
         Ok(None)
     }
 
-    /// Checks that the partitions have applied their barriers, and have no older log entries and no
-    /// staged data. Log retention and resync clean up on their own schedules.
+    /// Checks that the partitions have applied their barriers, and have no staged data. A resync
+    /// cleans up on its own schedule.
     async fn check_partitions(&self, barriers: &Vectors) -> Result<Blocker, Failure> {
         if self.replicas.is_resyncing() {
             return Ok(Some("waiting for a resync to finish".to_owned()));
@@ -233,8 +253,6 @@ impl Purger {
             let is_stored = self.groups.holds(partition) || !applied.is_empty();
             let blocker = if is_stored && !applied.covers_all(barrier) {
                 "waiting for the deletes to arrive"
-            } else if has_logged(self.store(), partition, barrier)? {
-                "waiting for all regions and consumers to acknowledge the replication log"
             } else if has_staged(self.store(), partition, Staged::Rows)?
                 || !self.clear_snapshot(partition).await?
             {
@@ -245,6 +263,40 @@ impl Purger {
             return Ok(Some(blocker.to_owned()));
         }
         Ok(None)
+    }
+
+    /// Removes the scope's changes up to the barriers from the logs. Returns whether none remain.
+    async fn clear_logs(&self, job: &Job, barriers: &Vectors, round: &mut Round) -> Result<bool, Failure> {
+        let waited = round.deleted_at.get_or_insert_with(Instant::now).elapsed();
+        let readers = self.awaited_readers(job, waited)?;
+        let deadline = Instant::now() + REDACTION_TIME_MAX;
+        let mut is_clear = true;
+        for (&partition, barrier) in barriers {
+            if !self.records.can_redact() {
+                is_clear &= !has_logged(self.store(), partition, barrier)?;
+                continue;
+            }
+            let selection = Selection { partition, scope: job.scope.clone(), through: barrier.clone(), readers };
+            let entries = round.unredacted.entry(partition).or_insert(LogIndex(0)..LogIndex(u64::MAX));
+            while self.redactor.step(&selection, entries).await? && Instant::now() < deadline {}
+            is_clear &= entries.start >= entries.end;
+        }
+        Ok(is_clear)
+    }
+
+    /// Returns the readers that can still delay an erasure whose deletes were applied `waited` ago.
+    fn awaited_readers(&self, job: &Job, waited: Duration) -> Result<Readers, Failure> {
+        let now = self.clock.passed_time();
+        let consumers = &self.redactor.consumers;
+        let has_feeds = consumers.feed_lease()? > now && consumers.uses_feeds(&job.scope.namespace)?;
+        let grace = if has_feeds { RETENTION_DURING_ERASURE } else { REGISTRATION_TIME };
+        Ok(if waited < grace.min(self.feed_retention) {
+            Readers::Feeds
+        } else if now.millis_since(job.requested_at) <= ERASURE_DELAY_MS_MAX {
+            Readers::NamedConsumers
+        } else {
+            Readers::Regions
+        })
     }
 
     /// Discards the remains of an abandoned snapshot transfer. Returns whether nothing is staged.

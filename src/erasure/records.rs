@@ -8,6 +8,7 @@ use crate::coordinator::iam::IamRecords;
 use crate::model::access::Grant;
 use crate::model::erasure::{Erasure, ErasureId, Job, Part, Receipt, Scope};
 use crate::model::errors::RegionError;
+use crate::model::feature_level::FeatureLevel;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, NodeId, PartitionId, RegionId};
 use crate::model::record::RowId;
@@ -62,6 +63,11 @@ impl ErasureRecords {
     /// Returns whether this region can write records, which it cannot while it joins or leaves.
     pub(super) fn is_active(&self) -> bool {
         self.peers.local_state() == Some(MemberState::Active)
+    }
+
+    /// Returns whether erasures redact the logs. Below feature level 3, they have to truncate them.
+    pub(super) fn can_redact(&self) -> bool {
+        self.peers.levels.active() >= FeatureLevel::V3
     }
 
     /// Returns the members of this region.

@@ -100,6 +100,7 @@ impl Feed {
             .await?;
         // A feed also works in a region that cannot write, with the history that happens to exist.
         let _ = feeds.renew_lease().await;
+let _ = Box::pin(feeds.register_tenant(&selector.namespace)).await;
         selector.namespace = feeds.namespaces.stored_name(&selector.namespace);
         let watch = log.partitions.watchers.watch(Some(selector.namespace.clone()));
         log.partitions.ids().for_each(|partition| watch.mark(partition));
@@ -174,6 +175,15 @@ impl Feed {
             let pages = try_join_all(calls).await?;
             for ((partition, _), page) in batch.iter().zip(pages) {
                 self.cursor.position[usize::from(partition.0)] = page.position;
+            }
+        }
+        // Only a read finds redacted changes. They are usually the oldest, so check the first page.
+        for (partition, _) in &requests {
+            let index = usize::from(partition.0);
+            let position = &self.cursor.position[index];
+            if !position.covers_all(&self.opened_at.position[index]) {
+                let filter = LogFilter::Events(self.selector.clone());
+                Box::pin(self.request(*partition, LogRequest::Read(position.clone(), filter))).await?;
             }
         }
         Ok(())

@@ -100,6 +100,16 @@ impl Feeds {
         Ok(())
     }
 
+    /// Records that the namespace's tenant uses feeds, so that its erasures wait for them.
+    pub(super) async fn register_tenant(&self, namespace: &Namespace) -> Result<(), RegionError> {
+        match consumer::feed_user_key(namespace) {
+            Some(key) if !self.consumers.uses_feeds(namespace)? => {
+                self.iam.write_all(vec![iam_values::put(&key, &self.log.clock.latest_time())]).await
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Makes all regions retain their logs for at least the retention period from now on.
     pub(super) async fn renew_lease(&self) -> Result<(), RegionError> {
         // The deadline depends on whether a lease existed before sealing began.

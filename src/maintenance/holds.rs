@@ -8,22 +8,23 @@ use parking_lot::Mutex;
 
 use crate::catalog::consumers::ConsumerCatalog;
 use crate::config::ReplicationOptions;
-use crate::model::ids::{PartitionCount, PartitionId};
+use crate::model::ids::{LogIndex, PartitionCount, PartitionId};
 use crate::model::replication::retention::{Hold, LogAges};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::storage::partition::{NextEntry, ReadError};
 use crate::telemetry::counts::NodeCounters;
 use crate::topology::partition_table::{PartitionTable, PartitionView};
+use crate::wire::consumer::ConsumerId;
 
 /// Size of the history that is retained while no change feed is in use. It lets the first feed start
 /// in the recent past, at a negligible cost in disk space.
 const UNWATCHED_BYTES_MAX: u64 = 1 << 20;
 /// Minimum retention, which gives the record of a new consumer time to reach all regions.
-const REGISTRATION_TIME: Duration = Duration::from_secs(3);
-/// Retention for change feeds while an erasure waits for the log to be truncated.
-const RETENTION_DURING_ERASURE: Duration = Duration::from_secs(30);
+pub(crate) const REGISTRATION_TIME: Duration = Duration::from_secs(3);
+/// Time that change feeds have to read the deletes of an erasure.
+pub(crate) const RETENTION_DURING_ERASURE: Duration = Duration::from_secs(30);
 /// Time for which a durable consumer can delay an erasure.
-const ERASURE_DELAY_MS_MAX: u64 = 24 * 3600 * 1000;
+pub(crate) const ERASURE_DELAY_MS_MAX: u64 = 24 * 3600 * 1000;
 
 /// Computes the holds of durable consumers and of the retention period for change feeds.
 pub(crate) struct Holds {
@@ -44,6 +45,18 @@ impl Holds {
             .ids()
             .map(|id| self.partitions.read(id, |view| view.applied_index));
         self.ages.lock().record(self.clock.tick(), last.collect());
+    }
+
+    /// Returns the first entry of a log that is within the minimum retention.
+    pub(super) fn first_recent(&self, partition: PartitionId) -> LogIndex {
+        self.ages.lock().first_younger_than(partition, self.clock.tick(), REGISTRATION_TIME)
+    }
+
+    /// Returns whether the logs are retained for change feeds.
+    pub(super) fn has_feeds(&self) -> Result<bool, ReadError> {
+        let consumers = self.consumers.all()?;
+        Ok(self.consumers.feed_lease()? > self.clock.passed_time()
+            || consumers.iter().any(|consumer| matches!(consumer.id, ConsumerId::Feed(..))))
     }
 
     /// Returns the holds on one log, if all logs together have `total_bytes`. Blocks on disk I/O.

@@ -10,8 +10,10 @@ mod compare;
 mod conflict_log;
 mod error;
 pub(crate) mod holds;
+mod log_allowances;
 mod purge;
 pub(crate) mod reclaim;
+pub(crate) mod redaction;
 mod repair;
 mod replicas;
 mod retention;
@@ -23,6 +25,7 @@ pub mod watch;
 
 pub(crate) use compare::Comparer;
 pub(crate) use conflict_log::ConflictLogTrimmer;
+pub(crate) use log_allowances::LogAllowances;
 pub(crate) use purge::Purger;
 pub(crate) use replicas::ReplicaFinder;
 pub(crate) use retention::Retention;

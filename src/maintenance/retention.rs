@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use crate::maintenance::conflict_log::ConflictLogTrimmer;
 use crate::maintenance::error::ScanError;
 use crate::maintenance::holds::Holds;
+use crate::maintenance::log_allowances::LogAllowances;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::PartitionId;
 use crate::model::replication::retention::{
@@ -24,7 +25,7 @@ use crate::ports::clock::ClusterClock;
 use crate::ports::store::{Durability, Family, WriteSet};
 use crate::storage::Database;
 use crate::storage::partition::{ReadError, expired_outcomes, marks_from};
-use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
+use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
@@ -53,7 +54,7 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
-    pub(crate) fn start(self, conflict_log: ConflictLogTrimmer, supervisor: &Supervisor) {
+    pub(crate) fn start(self, conflict_log: ConflictLogTrimmer, allowances: LogAllowances, supervisor: &Supervisor) {
         let (retention, truncated) = (Arc::new(self), Arc::default());
         let schedule = Schedule::every(INTERVAL).fixed_rate();
         supervisor.spawn_worker(Spec::new("retention"), schedule, move || RetentionWorker {
@@ -62,6 +63,7 @@ impl Retention {
             next_checkpoint: Instant::now(),
             was_time_uncertain: false,
             conflict_log: conflict_log.clone(),
+allowances: allowances.clone(),
             was_over_limit: false,
             truncated: Arc::clone(&truncated),
         });
@@ -124,6 +126,7 @@ struct RetentionWorker {
     next_checkpoint: Instant,
     was_time_uncertain: bool,
     conflict_log: ConflictLogTrimmer,
+allowances: LogAllowances,
     was_over_limit: bool,
     /// Local changes that were truncated from each partition's log before all peers acknowledged
     /// them. Survives restarts of the worker, because it is not stored on disk.
@@ -146,7 +149,8 @@ impl Worker for RetentionWorker {
         let expired = self.conflict_log.expire(self.retention.clock.passed_time()).await;
         let trimmed = self.conflict_log.trim_if_due().await.and(expired);
         activity.set_retry_pending(self.conflict_log.has_failed);
-        truncated.and(purged).and(trimmed).map(|()| Next::Scheduled)
+let enforced = Box::pin(self.allowances.enforce(&self.retention.holds)).await;
+        truncated.and(purged).and(trimmed).and(enforced.map_err(external)).map(|()| Next::Scheduled)
     }
 }
 

@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::model::entry::DecidedOutcome;
 use crate::model::frontier::Frontier;
 use crate::model::hlc::{Hlc, WallTime};
-use crate::model::ids::{ReplicaId, Seq};
+use crate::model::ids::{Key, ReplicaId, Seq, SinkName};
 use crate::model::notification::Notification;
-use crate::model::record::{RecordId, Version};
+use crate::model::record::{RecordId, RecordType, Version};
 use crate::model::releases::BucketHash;
-use crate::model::rows::Collection;
+use crate::model::rows::{Collection, Purge};
 use crate::model::vector::{Dot, VersionVector};
 
 pub use crate::model::rows::Delta;
@@ -98,7 +98,27 @@ pub struct Change {
     pub delta: Delta,
 }
 
+/// The delta of a redacted change. No write produces a purge without versions.
+const REDACTED: Delta = Delta::Purge(Purge {
+    record_type: RecordType::Register,
+    part: None,
+    expired: Vec::new(),
+    stable: Vec::new(),
+});
+
 impl Change {
+    /// Discards everything but the namespace, which identifies the readers that miss the change.
+    pub fn redact(&mut self) {
+        self.record.record_type = RecordType::Register;
+        self.record.key = Key::new("-").expect("the key is valid");
+        self.delta = REDACTED;
+    }
+
+    #[must_use]
+    pub fn is_redacted(&self) -> bool {
+        self.delta == REDACTED
+    }
+
     /// Returns whether the delta matches the record's type. A mismatch is a protocol violation by a
     /// peer, and storing it would create rows that decode as the wrong type.
     #[must_use]
@@ -174,6 +194,12 @@ impl Commit {
             hlc: self.hlc.plus(offset),
             deps: &self.deps,
         }
+    }
+
+    /// Returns whether the change at `position` has a notification for `sink`.
+    #[must_use]
+    pub fn notifies(&self, position: usize, sink: SinkName) -> bool {
+        self.notifications.iter().any(|(of, notification)| *of == position && notification.sink == sink)
     }
 
     /// Returns whether the commit consists only of purges.

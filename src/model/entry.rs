@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::change::EncodedCommit;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::{IdempotencyRecord, IdempotencyScope};
-use crate::model::ids::Incarnation;
+use crate::model::ids::{Incarnation, LogIndex};
 use crate::model::pack::PackChange;
 use crate::model::repair::RowRepair;
 use crate::model::replication::retention::LogTruncation;
@@ -89,4 +89,18 @@ pub enum ResyncStep {
     StartEmpty,
     /// Discards the staged chunks.
     Discard,
+    /// Redacts log entries. Requires feature level 3. This step is independent of any resync, and is
+    /// stored here because the format of [`Entry`] cannot gain fields.
+    RedactLog(Vec<Redaction>),
+}
+
+/// The changes to remove from one log entry (decision 0116).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Redaction {
+    pub index: LogIndex,
+    /// Positions of the changes in the commit.
+    pub changes: Vec<usize>,
+    /// Whether the notifications of the changes are delivered. Otherwise they remain, so that their
+    /// sinks report a gap.
+    pub is_delivered: bool,
 }

@@ -141,7 +141,7 @@ impl Assembly {
         let joined = join_region(cluster, identity, &ports).await?;
         let handles = Arc::new(load_handles(cluster, identity, &ports, &joined)?);
         let partitions = wiring::partition::start(&handles, &subtrees.partitions).await?;
-        wiring::maintenance::start_retention(&handles, &cluster.storage, &partitions, &subtrees.maintenance);
+        wiring::maintenance::start_retention(&handles, cluster, &partitions, &subtrees.maintenance);
         wiring::net::report_host_limit(&handles, ports.network.as_ref());
         let shippers = Arc::default();
 
@@ -223,6 +223,7 @@ impl Assembly {
             .start(&subtrees.maintenance);
         let parts = ErasureParts {
             erasures,
+redactor: wiring::maintenance::redactor(&handles, cluster, &partitions),
             sweeper: wiring::objects::start(&handles, &coordinator, cluster, &subtrees.objects),
             compactor: wiring::packs::start(&handles, &packs, &subtrees.packs),
             handles: Arc::clone(&partitions),

@@ -165,6 +165,10 @@ impl PageBuilder<'_> {
                     if self.event_bytes >= limits::PAGE_BYTES || commit.first_seq > covered + 1 {
                         break;
                     }
+if values::is_redacted_commit(&bytes) && misses_changes(filter, &commit, covered) {
+self.page.has_gap = true;
+if matches!(filter, LogFilter::Commits | LogFilter::Events(_)) { break; }
+}
                     let added = self.add_changes(&commit, covered, filter)?;
                     self.page.has_activity |= is_activity(&commit);
                     position.advance(commit.origin, added);
@@ -272,7 +276,7 @@ impl PageBuilder<'_> {
             sub_key,
         };
         let value = match (Effect::of(delta, meta.version()), resolution) {
-            _ if !can_have_value(&row) => return Ok(None),
+            _ if !can_have_value(&row) || commit.changes[index].is_redacted() => return Ok(None),
             (Effect::Invisible, None) => return Ok(None),
             (Effect::Replaces(value), None) => value,
             (Effect::Updates, _) | (_, Some(_)) => value_of(self.reader, &row)?,
@@ -326,6 +330,19 @@ impl PageBuilder<'_> {
         self.event_bytes += event.size_bytes();
         self.page.events.push(event);
     }
+}
+
+/// Returns whether `filter` may have selected a redacted change after the sequence number `after`.
+fn misses_changes(filter: &LogFilter, commit: &Commit, after: Seq) -> bool {
+    commit.changes.iter().enumerate().any(|(index, change)| {
+        change.is_redacted()
+            && commit.change_meta(index).dot.seq > after
+            && match filter {
+                LogFilter::Commits => true,
+                LogFilter::Events(selector) => selector.namespace == change.record.namespace,
+                LogFilter::Sink { name, .. } => filter.selects(&change.record) || commit.notifies(index, *name),
+            }
+    })
 }
 
 fn is_activity(commit: &Commit) -> bool {

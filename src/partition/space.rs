@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::model::change::{Change, Commit, Delta};
+use crate::model::entry::ResyncStep;
 use crate::model::ids::PartitionId;
 use crate::model::object::ObjectValue;
 use crate::model::record::RecordId;
@@ -59,6 +60,7 @@ pub(super) fn is_admitted(entry: &InFlight) -> bool {
     !entry.committed.is_empty()
         || !entry.waiters.sources.is_empty()
         || !entry.built.entry.aged.is_empty()
+|| matches!(entry.built.entry.resync_step, Some(ResyncStep::RedactLog(_)))
         || writes.any(|write| transaction_share(&write.transaction) > ReserveShare::None)
 }
 

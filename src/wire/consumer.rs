@@ -60,6 +60,12 @@ pub struct Consumer {
     pub updated_at: WallTime,
 }
 
+/// Returns the key of the record that has the time of the first feed of a namespace's tenant.
+#[must_use]
+pub fn feed_user_key(namespace: &Namespace) -> Option<String> {
+    namespace.tenant().map(|tenant| format!("feed-user:{tenant}"))
+}
+
 /// The deliveries that a sink has completed beyond the position of its [`Consumer`] (decision 0122).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SinkProgress {

@@ -32,6 +32,8 @@ const COMMIT_FORMAT: u8 = 1;
 const CHECKED_COMMIT_FORMAT: u8 = 2;
 /// Like [`CHECKED_COMMIT_FORMAT`], with a [`CommitTrailer`] before the checksum.
 const EXTENDED_COMMIT_FORMAT: u8 = 3;
+/// Like [`CHECKED_COMMIT_FORMAT`], for a log entry with redacted changes.
+const REDACTED_COMMIT_FORMAT: u8 = 4;
 const PARTITION_STATE_FORMAT: u8 = 3;
 const LINEAGE_FORMAT: u8 = 1;
 const RELEASES_FORMAT: u8 = 1;
@@ -132,6 +134,20 @@ pub fn encode_commit(commit: &Commit) -> Vec<u8> {
     codec::encode_versioned(COMMIT_FORMAT, commit)
 }
 
+/// Encodes a commit that has redacted changes. It is never applied again, so it needs no trailer.
+#[must_use]
+pub fn encode_redacted_commit(commit: &Commit) -> Vec<u8> {
+    let mut bytes = codec::encode_versioned(REDACTED_COMMIT_FORMAT, commit);
+    bytes.extend(commit_checksum(&bytes));
+    bytes
+}
+
+/// Returns whether a log entry is the output of [`encode_redacted_commit`].
+#[must_use]
+pub fn is_redacted_commit(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&REDACTED_COMMIT_FORMAT)
+}
+
 fn commit_checksum(bytes: &[u8]) -> [u8; 4] {
     (crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes) as u32).to_le_bytes()
 }
@@ -147,7 +163,7 @@ pub fn decode_commit(bytes: &[u8]) -> Result<Commit, DecodeError> {
 fn decode_with_trailer(bytes: &[u8]) -> Result<(Commit, CommitTrailer), DecodeError> {
     let error = |detail: &str| Err(DecodeError::new("a commit", detail));
     let (commit, trailer): (Commit, CommitTrailer) = match bytes.split_last_chunk() {
-        Some((checked @ [CHECKED_COMMIT_FORMAT | EXTENDED_COMMIT_FORMAT, body @ ..], checksum)) => {
+        Some((checked @ [CHECKED_COMMIT_FORMAT | EXTENDED_COMMIT_FORMAT | REDACTED_COMMIT_FORMAT, body @ ..], checksum)) => {
             if *checksum != commit_checksum(checked) {
                 return error("its checksum does not match");
             }
@@ -232,6 +248,9 @@ impl TryFrom<Bytes> for EncodedCommit {
     type Error = DecodeError;
 
     fn try_from(bytes: Bytes) -> Result<Self, DecodeError> {
+if is_redacted_commit(&bytes) {
+return Err(DecodeError::new("a commit", "it is redacted and cannot be applied"));
+}
         let (commit, trailer) = decode_with_trailer(&bytes)?;
         Ok(Self {
             commit,
@@ -274,7 +293,7 @@ impl CommitHeader {
 /// [`DecodeError`] if the header is malformed.
 pub fn peek_commit(bytes: &[u8]) -> Result<CommitHeader, DecodeError> {
     match bytes.split_first() {
-        Some((&(COMMIT_FORMAT | CHECKED_COMMIT_FORMAT | EXTENDED_COMMIT_FORMAT), rest)) => {
+        Some((&(COMMIT_FORMAT | CHECKED_COMMIT_FORMAT | EXTENDED_COMMIT_FORMAT | REDACTED_COMMIT_FORMAT), rest)) => {
             let (header, _) = codec::decode_prefix::<CommitHeader>("a commit", rest)?;
             // Repeat the check from `decode_commit`, because `CommitHeader::last` relies on it even
             // if the stored bytes are corrupt.

@@ -79,6 +79,7 @@ mod tenant_routes;
 mod tenant_sessions;
 mod tenant_sinks;
 mod tenant_tokens;
+mod tenant_erasure;
 mod traces;
 mod visibility;
 mod wan;

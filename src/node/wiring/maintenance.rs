@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::config::{ClusterConfig, StorageOptions};
+use crate::config::ClusterConfig;
 use crate::maintenance::holds::Holds;
+use crate::maintenance::redaction::Redactor;
 use crate::maintenance::watch::{self, LagObserver};
 use crate::maintenance::{
-    Comparer, ConflictLogTrimmer, Purger, ReplicaFinder, Retention, Scrubber, SearchIndexer, SearchMeter,
+    Comparer, ConflictLogTrimmer, LogAllowances, Purger, ReplicaFinder, Retention, Scrubber, SearchIndexer, SearchMeter,
     Verifier,
 };
 use crate::node::wiring::handles::Handles;
@@ -21,10 +22,11 @@ use crate::supervision::Supervisor;
 
 pub(crate) fn start_retention(
     node: &Handles,
-    storage: &StorageOptions,
+    cluster: &ClusterConfig,
     handles: &Arc<[PartitionHandle]>,
     supervisor: &Supervisor,
 ) {
+let storage = &cluster.storage;
     let conflict_log = ConflictLogTrimmer::new(
         node.identity.region,
         node.database.clone(),
@@ -51,7 +53,20 @@ pub(crate) fn start_retention(
             ages: Mutex::default(),
         },
     };
-    retention.start(conflict_log, supervisor);
+let allowances = LogAllowances::new(redactor(node, cluster, handles), Arc::clone(&node.namespaces));
+    retention.start(conflict_log, allowances, supervisor);
+}
+
+pub(crate) fn redactor(node: &Handles, cluster: &ClusterConfig, handles: &Arc<[PartitionHandle]>) -> Arc<Redactor> {
+    Arc::new(Redactor {
+        database: node.database.clone(),
+        peers: Arc::clone(&node.peers),
+        groups: Arc::clone(&node.groups),
+        partitions: Arc::clone(&node.partitions),
+        consumers: Arc::clone(&node.consumers),
+        handles: Arc::clone(handles),
+        sinks: cluster.sinks.clone(),
+    })
 }
 
 pub(crate) fn start_purge(

@@ -13,14 +13,14 @@ use crate::model::raft::RaftIndex;
 use crate::model::record::RowId;
 use crate::model::request::WriteEffect;
 use crate::model::rows::Row;
-use crate::model::vector::{Dot, VersionVector};
+use crate::model::vector::VersionVector;
 use crate::ports::store::{Family, Store, WriteSet};
-use crate::storage::partition::log::commits_from;
 use crate::storage::partition::rows::{ReadError, scan};
 use crate::storage::partition::staged::{SnapshotError, read_progress, remove_staged};
 use crate::wire::idempotency::decode_record;
 use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::idempotency::OutcomeKey;
+use crate::wire::keys::log::LogSeqKey;
 use crate::wire::keys::raft::RaftEntryKey;
 use crate::wire::keys::row::{KeyRange, RowKey};
 use crate::wire::keys::staging::{self, Staged};
@@ -144,10 +144,8 @@ pub fn has_logged(
 ) -> Result<bool, ReadError> {
     let mut is_logged = false;
     for last in vector.iter() {
-        commits_from(store, partition, Dot { seq: 0, ..last }, |oldest| {
-            is_logged |= oldest.header.first_seq <= last.seq;
-            ControlFlow::Break(())
-        })?;
+let range = LogSeqKey::range(partition, last.replica, 0, last.seq.saturating_add(1));
+is_logged |= has_keys(store, Family::LogSeqs, &range)?;
     }
     Ok(is_logged)
 }

@@ -1,9 +1,10 @@
 //! Reads a partition's log for shipping, relaying and truncation.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
+use crate::model::change::Commit;
 use crate::model::ids::{LogIndex, PartitionId, Seq};
 use crate::model::replication::retention::LogEntryMeta;
 use crate::model::vector::Dot;
@@ -19,6 +20,8 @@ const POINT_LOOKUPS_MAX: usize = 8;
 /// Maximum number of consecutive entries from other replicas to skip while scanning the log for one
 /// replica's commits. At this limit, the scan switches back to point lookups.
 const SKIPPED_ENTRIES_MAX: usize = 16;
+/// Size at which [`visit_commits`] ends a batch. A redaction rewrites one batch in a single write.
+const BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
@@ -51,9 +54,32 @@ pub fn marks_from(
     })
 }
 
+/// Calls `visit` for a batch of the commits in `entries`. Returns the index at which to continue,
+/// which is that of the current commit if `visit` returns `Break`.
+pub fn visit_commits(
+    store: &dyn Store,
+    partition: PartitionId,
+    entries: Range<LogIndex>,
+    mut visit: impl FnMut(LogIndex, &Commit) -> ControlFlow<()>,
+) -> Result<LogIndex, ReadError> {
+    let range = LogKey::range(partition, entries.start, entries.end);
+    let mut next = entries.end;
+    let mut bytes = 0;
+    scan(store, Family::Log, &range, |key, value| {
+        let index = LogKey::decode(key)?.index;
+        if bytes >= BATCH_BYTES || visit(index, &values::decode_commit(value)?).is_break() {
+            next = index;
+            return Ok(ControlFlow::Break(()));
+        }
+        bytes += value.len();
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(next)
+}
+
 /// Calls `visit` with one replica's commits in sequence order, starting at or after `first`. Stops
 /// when `visit` returns `Break` or the log ends. Concurrent log truncation can leave a gap in the
-/// sequence, which `visit` must detect.
+/// sequence, which `visit` must detect. A redacted commit is incomplete, so it ends the sequence.
 ///
 /// A long backlog is scanned sequentially, which costs one iterator step per commit instead of a
 /// lookup in every SST file. Long runs of entries from other replicas are skipped using the
@@ -64,6 +90,9 @@ pub fn commits_from(
     first: Dot,
     mut visit: impl FnMut(LogEntry) -> ControlFlow<()>,
 ) -> Result<(), ReadError> {
+    let mut visit = |entry: LogEntry| {
+        if values::is_redacted_commit(&entry.commit) { ControlFlow::Break(()) } else { visit(entry) }
+    };
     let mut next = first;
     loop {
         let (mut lookups, mut scan_from) = (0, None);

@@ -37,7 +37,7 @@ pub use erasure::{
 };
 pub use joining::{IncomingRows, check_join_space, join_rows};
 pub use load::{LoadError, LoadedPartition, load};
-pub use log::{LogEntry, commits_from, marks_from};
+pub use log::{LogEntry, commits_from, marks_from, visit_commits};
 pub use log_tail::{LogTail, NextEntry};
 pub use metadata::{
     is_synced, read_applied, read_checkpoint, read_digest, read_position, read_state, set_all_synced,

@@ -172,6 +172,6 @@ pub(super) fn put_step(writes: &mut WriteSet, partition: PartitionId, step: &Res
             set_synced(writes, partition, true);
         }
         ResyncStep::Discard => remove_staged(writes, partition, Staged::Rows),
-        ResyncStep::Join => {}
+        ResyncStep::Join | ResyncStep::RedactLog(_) => {}
     }
 }

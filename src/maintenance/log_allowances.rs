@@ -1,0 +1,180 @@
+//! Limits the changes that the logs retain for each tenant's feeds (decision 0116).
+//!
+//! The accounts are kept in memory, and are rebuilt from the logs after a restart.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::maintenance::holds::Holds;
+use crate::maintenance::redaction::{Readers, Redactor, Selection};
+use crate::model::erasure::{Keys, Scope};
+use crate::model::feature_level::FeatureLevel;
+use crate::model::ids::{LogIndex, Namespace, PartitionId};
+use crate::ports::store::Store;
+use crate::storage::partition::visit_commits;
+use crate::supervision::Failure;
+
+/// The smallest allowance, which keeps feeds usable under a tiny quota.
+const ALLOWANCE_BYTES_MIN: u64 = 1 << 20;
+/// Number of tenants whose allowances always fit into `consumer_retention_bytes`.
+const SHARES: u64 = 4;
+/// Number of spans in a full account, which trades memory for precision.
+const SPANS: u64 = 256;
+/// Time per pass for charging, and again for redacting, so that truncations stay on schedule.
+const PHASE_TIME_MAX: Duration = Duration::from_millis(400);
+
+/// The size of a tenant's changes in a range of log entries.
+#[derive(Clone)]
+struct Span {
+    partition: PartitionId,
+    entries: Range<LogIndex>,
+    bytes: u64,
+}
+
+/// The retained changes of one tenant.
+#[derive(Clone, Default)]
+struct Account {
+    /// Oldest first.
+    spans: VecDeque<Span>,
+}
+
+impl Account {
+    fn charge(&mut self, mut span: Span, allowance: u64) {
+        let latest = self.spans.iter().rposition(|other| other.partition == span.partition);
+        if let Some(latest) = latest
+            && self.spans[latest].bytes < allowance / SPANS
+            && let Some(merged) = self.spans.remove(latest)
+        {
+            span.entries.start = merged.entries.start;
+            span.bytes += merged.bytes;
+        }
+        self.spans.push_back(span);
+    }
+
+    /// Removes and returns the oldest spans, so that the remaining spans fit into `allowance`.
+    fn take_excess(&mut self, allowance: u64) -> Vec<Span> {
+        let mut bytes = 0;
+        let newest = self.spans.iter().rposition(|span| {
+            bytes += span.bytes;
+            bytes > allowance
+        });
+        self.spans.drain(..newest.map_or(0, |newest| newest + 1)).collect()
+    }
+}
+
+/// Charges each logged change to its tenant, and redacts the oldest changes beyond the allowance.
+#[derive(Clone)]
+pub(crate) struct LogAllowances {
+    redactor: Arc<Redactor>,
+    namespaces: Arc<NamespaceCatalog>,
+    /// Each log with its first entry that has not been charged, in round-robin order.
+    uncharged: VecDeque<(PartitionId, LogIndex)>,
+    accounts: BTreeMap<Namespace, Account>,
+    /// The entries from which a tenant's changes must be removed, in round-robin order.
+    excess: VecDeque<(Namespace, Span)>,
+}
+
+impl LogAllowances {
+    pub(crate) fn new(redactor: Arc<Redactor>, namespaces: Arc<NamespaceCatalog>) -> Self {
+        let uncharged = redactor.partitions.ids().map(|id| (id, LogIndex(0))).collect();
+        Self {
+            redactor,
+            namespaces,
+            uncharged,
+            accounts: BTreeMap::new(),
+            excess: VecDeque::new(),
+        }
+    }
+
+    /// Performs a bounded amount of work. The next call continues with the rest.
+    pub(super) async fn enforce(&mut self, holds: &Holds) -> Result<(), Failure> {
+        if self.redactor.peers.levels.active() < FeatureLevel::V3
+            || holds.partitions.log_bytes() <= ALLOWANCE_BYTES_MIN
+            || !holds.has_feeds()?
+        {
+            return Ok(());
+        }
+        let deadline = Instant::now() + PHASE_TIME_MAX;
+        let mut idle_steps = 0;
+        while idle_steps < self.uncharged.len() && Instant::now() < deadline {
+            self.uncharged.rotate_left(1);
+            idle_steps = if self.charge_step(holds).await? { 0 } else { idle_steps + 1 };
+        }
+        self.collect_excess(holds);
+        self.redact_excess().await
+    }
+
+    /// Charges a batch of entries of the next log. Returns `false` if there were none.
+    async fn charge_step(&mut self, holds: &Holds) -> Result<bool, Failure> {
+        let (partition, first) = self.uncharged[0];
+        let end = holds.first_recent(partition);
+        if first >= end {
+            return Ok(false);
+        }
+        let measure = move |store: &dyn Store| {
+            let mut charges = Vec::new();
+            let visited = visit_commits(store, partition, first..end, |index, commit| {
+                for change in commit.changes.iter().filter(|change| !change.is_redacted()) {
+                    let span = Span { partition, entries: index..index.next(), bytes: change.size_bytes() as u64 };
+                    charges.extend(change.record.namespace.whole_tenant().map(|tenant| (tenant, span)));
+                }
+                ControlFlow::Continue(())
+            });
+            visited.map(|next| (charges, next))
+        };
+        let (charges, next): (Vec<(Namespace, Span)>, LogIndex) = self.redactor.database.run(measure).await??;
+        self.uncharged[0] = (partition, next);
+        for (tenant, span) in charges {
+            let allowance = allowance(&self.namespaces, holds, &tenant);
+            self.accounts.entry(tenant).or_default().charge(span, allowance);
+        }
+        Ok(true)
+    }
+
+    fn collect_excess(&mut self, holds: &Holds) {
+        let is_logged = |span: &Span| holds.partitions.read(span.partition, |view| view.first_index < span.entries.end);
+        for (tenant, account) in &mut self.accounts {
+            account.spans.retain(is_logged);
+            for span in account.take_excess(allowance(&self.namespaces, holds, tenant)) {
+                let queued = self.excess.iter().position(|(owner, other)| other.partition == span.partition && owner == tenant);
+                match queued {
+                    Some(queued) => self.excess[queued].1.entries.end = span.entries.end,
+                    None => self.excess.push_back((tenant.clone(), span)),
+                }
+            }
+        }
+        self.accounts.retain(|_, account| !account.spans.is_empty());
+        self.excess.retain(|(_, span)| !span.entries.is_empty());
+    }
+
+    async fn redact_excess(&mut self) -> Result<(), Failure> {
+        let deadline = Instant::now() + PHASE_TIME_MAX;
+        let mut idle_steps = 0;
+        while idle_steps < self.excess.len() && Instant::now() < deadline {
+            self.excess.rotate_left(1);
+            let (tenant, span) = &mut self.excess[0];
+            let selection = Selection {
+                partition: span.partition,
+                scope: Scope { namespace: tenant.clone(), keys: Keys::All },
+                through: self.redactor.partitions.read(span.partition, |view| view.vector.clone()),
+                readers: Readers::BackupsAndSinks,
+            };
+            // A partition without a quorum must not hold up the retention of the other partitions.
+            let step = tokio::time::timeout(5 * PHASE_TIME_MAX, self.redactor.step(&selection, &mut span.entries));
+            let has_advanced = step.await.unwrap_or(Ok(false))?;
+            idle_steps = if has_advanced { 0 } else { idle_steps + 1 };
+        }
+        Ok(())
+    }
+}
+
+/// Returns the size of the changes that a node retains for a tenant's feeds.
+fn allowance(namespaces: &NamespaceCatalog, holds: &Holds, tenant: &Namespace) -> u64 {
+    let quota = namespaces.read(tenant, |config| config.quota.bytes).unwrap_or(u64::MAX);
+    ALLOWANCE_BYTES_MIN.max(quota.min(holds.options.consumer_retention_bytes / SHARES))
+}

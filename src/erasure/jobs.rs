@@ -340,7 +340,9 @@ impl Erasures {
             .oldest_age_ms
             .store(ages.max().unwrap_or(0), Ordering::Relaxed);
         counts.pending.store(pending.len() as u64, Ordering::Relaxed);
-        let truncating = pending.iter().filter(|erasure| !self.records.can_redact() && !self.has_compacted(erasure));
+        let truncating = pending
+            .iter()
+            .filter(|erasure| !self.records.can_redact() && !self.has_compacted(erasure));
         let truncating_age_ms = truncating.clone().map(age_ms).max().unwrap_or(0);
         counts
             .truncating_age_ms
@@ -366,15 +368,16 @@ fn check_limits(pending: &[Erasure], scope: &Scope, dropped: Option<ErasureId>) 
     };
     let of_tenant = pending.iter().filter(is_of_tenant).count();
     // Tenants cannot prevent each other, or the operator, from having one pending erasure.
-    let is_guaranteed = pending.iter().all(|erasure| erasure.job.scope.namespace.whole_tenant() != tenant);
-    let (holder, limit) =
-        if of_tenant >= limits::TENANT_ERASURES_PENDING_MAX {
-            ("tenant", limits::TENANT_ERASURES_PENDING_MAX)
-        } else if pending.len() >= limits::ERASURES_PENDING_MAX && !is_guaranteed {
-            ("cluster", limits::ERASURES_PENDING_MAX)
-        } else {
-            return Ok(());
-        };
+    let is_guaranteed = pending
+        .iter()
+        .all(|erasure| erasure.job.scope.namespace.whole_tenant() != tenant);
+    let (holder, limit) = if of_tenant >= limits::TENANT_ERASURES_PENDING_MAX {
+        ("tenant", limits::TENANT_ERASURES_PENDING_MAX)
+    } else if pending.len() >= limits::ERASURES_PENDING_MAX && !is_guaranteed {
+        ("cluster", limits::ERASURES_PENDING_MAX)
+    } else {
+        return Ok(());
+    };
     Err(RegionError::Conflict(format!(
         "the {holder} has reached its limit of {limit} pending erasures, so nothing was changed: run \
          `atoll erase list` to see what they are waiting for, and try again when one has completed"

@@ -116,9 +116,9 @@ pub(crate) struct Purger {
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) chunks: Arc<NodeChunks>,
     pub(crate) replicas: Arc<Replicas>,
-pub(crate) clock: Arc<ClusterClock>,
-pub(crate) feed_retention: Duration,
-pub(crate) redactor: Arc<Redactor>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) feed_retention: Duration,
+    pub(crate) redactor: Arc<Redactor>,
     pub(crate) sweeper: Arc<Sweeper>,
     pub(crate) compactor: Compactor,
     /// Indexed by partition ID.
@@ -214,9 +214,9 @@ impl Purger {
         if let Some(blocker) = self.check_partitions(barriers).await? {
             return Ok(Some(blocker));
         }
-if !Box::pin(self.clear_logs(&erasure.job, barriers, round)).await? {
-return Ok(Some(LOG_BLOCKER.to_owned()));
-}
+        if !Box::pin(self.clear_logs(&erasure.job, barriers, round)).await? {
+            return Ok(Some(LOG_BLOCKER.to_owned()));
+        }
         if round.raft_indexes.is_none() {
             if !self.clear_outcomes(erasure).await? {
                 return Ok(Some("removing idempotency records".to_owned()));
@@ -276,8 +276,16 @@ return Ok(Some(LOG_BLOCKER.to_owned()));
                 is_clear &= !has_logged(self.store(), partition, barrier)?;
                 continue;
             }
-            let selection = Selection { partition, scope: job.scope.clone(), through: barrier.clone(), readers };
-            let entries = round.unredacted.entry(partition).or_insert(LogIndex(0)..LogIndex(u64::MAX));
+            let selection = Selection {
+                partition,
+                scope: job.scope.clone(),
+                through: barrier.clone(),
+                readers,
+            };
+            let entries = round
+                .unredacted
+                .entry(partition)
+                .or_insert(LogIndex(0)..LogIndex(u64::MAX));
             while self.redactor.step(&selection, entries).await? && Instant::now() < deadline {}
             is_clear &= entries.start >= entries.end;
         }
@@ -289,7 +297,11 @@ return Ok(Some(LOG_BLOCKER.to_owned()));
         let now = self.clock.passed_time();
         let consumers = &self.redactor.consumers;
         let has_feeds = consumers.feed_lease()? > now && consumers.uses_feeds(&job.scope.namespace)?;
-        let grace = if has_feeds { RETENTION_DURING_ERASURE } else { REGISTRATION_TIME };
+        let grace = if has_feeds {
+            RETENTION_DURING_ERASURE
+        } else {
+            REGISTRATION_TIME
+        };
         Ok(if waited < grace.min(self.feed_retention) {
             Readers::Feeds
         } else if now.millis_since(job.requested_at) <= ERASURE_DELAY_MS_MAX {

@@ -100,7 +100,7 @@ impl Feed {
             .await?;
         // A feed also works in a region that cannot write, with the history that happens to exist.
         let _ = feeds.renew_lease().await;
-let _ = Box::pin(feeds.register_tenant(&selector.namespace)).await;
+        let _ = Box::pin(feeds.register_tenant(&selector.namespace)).await;
         selector.namespace = feeds.namespaces.stored_name(&selector.namespace);
         let watch = log.partitions.watchers.watch(Some(selector.namespace.clone()));
         log.partitions.ids().for_each(|partition| watch.mark(partition));

@@ -104,7 +104,9 @@ impl Feeds {
     pub(super) async fn register_tenant(&self, namespace: &Namespace) -> Result<(), RegionError> {
         match consumer::feed_user_key(namespace) {
             Some(key) if !self.consumers.uses_feeds(namespace)? => {
-                self.iam.write_all(vec![iam_values::put(&key, &self.log.clock.latest_time())]).await
+                self.iam
+                    .write_all(vec![iam_values::put(&key, &self.log.clock.latest_time())])
+                    .await
             }
             _ => Ok(()),
         }

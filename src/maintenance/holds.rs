@@ -49,14 +49,18 @@ impl Holds {
 
     /// Returns the first entry of a log that is within the minimum retention.
     pub(super) fn first_recent(&self, partition: PartitionId) -> LogIndex {
-        self.ages.lock().first_younger_than(partition, self.clock.tick(), REGISTRATION_TIME)
+        self.ages
+            .lock()
+            .first_younger_than(partition, self.clock.tick(), REGISTRATION_TIME)
     }
 
     /// Returns whether the logs are retained for change feeds.
     pub(super) fn has_feeds(&self) -> Result<bool, ReadError> {
         let consumers = self.consumers.all()?;
         Ok(self.consumers.feed_lease()? > self.clock.passed_time()
-            || consumers.iter().any(|consumer| matches!(consumer.id, ConsumerId::Feed(..))))
+            || consumers
+                .iter()
+                .any(|consumer| matches!(consumer.id, ConsumerId::Feed(..))))
     }
 
     /// Returns the holds on one log, if all logs together have `total_bytes`. Blocks on disk I/O.

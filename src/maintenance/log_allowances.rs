@@ -45,7 +45,10 @@ struct Account {
 
 impl Account {
     fn charge(&mut self, mut span: Span, allowance: u64) {
-        let latest = self.spans.iter().rposition(|other| other.partition == span.partition);
+        let latest = self
+            .spans
+            .iter()
+            .rposition(|other| other.partition == span.partition);
         if let Some(latest) = latest
             && self.spans[latest].bytes < allowance / SPANS
             && let Some(merged) = self.spans.remove(latest)
@@ -63,7 +66,9 @@ impl Account {
             bytes += span.bytes;
             bytes > allowance
         });
-        self.spans.drain(..newest.map_or(0, |newest| newest + 1)).collect()
+        self.spans
+            .drain(..newest.map_or(0, |newest| newest + 1))
+            .collect()
     }
 }
 
@@ -103,7 +108,11 @@ impl LogAllowances {
         let mut idle_steps = 0;
         while idle_steps < self.uncharged.len() && Instant::now() < deadline {
             self.uncharged.rotate_left(1);
-            idle_steps = if self.charge_step(holds).await? { 0 } else { idle_steps + 1 };
+            idle_steps = if self.charge_step(holds).await? {
+                0
+            } else {
+                idle_steps + 1
+            };
         }
         self.collect_excess(holds);
         self.redact_excess().await
@@ -120,14 +129,25 @@ impl LogAllowances {
             let mut charges = Vec::new();
             let visited = visit_commits(store, partition, first..end, |index, commit| {
                 for change in commit.changes.iter().filter(|change| !change.is_redacted()) {
-                    let span = Span { partition, entries: index..index.next(), bytes: change.size_bytes() as u64 };
-                    charges.extend(change.record.namespace.whole_tenant().map(|tenant| (tenant, span)));
+                    let span = Span {
+                        partition,
+                        entries: index..index.next(),
+                        bytes: change.size_bytes() as u64,
+                    };
+                    charges.extend(
+                        change
+                            .record
+                            .namespace
+                            .whole_tenant()
+                            .map(|tenant| (tenant, span)),
+                    );
                 }
                 ControlFlow::Continue(())
             });
             visited.map(|next| (charges, next))
         };
-        let (charges, next): (Vec<(Namespace, Span)>, LogIndex) = self.redactor.database.run(measure).await??;
+        let (charges, next): (Vec<(Namespace, Span)>, LogIndex) =
+            self.redactor.database.run(measure).await??;
         self.uncharged[0] = (partition, next);
         for (tenant, span) in charges {
             let allowance = allowance(&self.namespaces, holds, &tenant);
@@ -137,11 +157,18 @@ impl LogAllowances {
     }
 
     fn collect_excess(&mut self, holds: &Holds) {
-        let is_logged = |span: &Span| holds.partitions.read(span.partition, |view| view.first_index < span.entries.end);
+        let is_logged = |span: &Span| {
+            holds
+                .partitions
+                .read(span.partition, |view| view.first_index < span.entries.end)
+        };
         for (tenant, account) in &mut self.accounts {
             account.spans.retain(is_logged);
             for span in account.take_excess(allowance(&self.namespaces, holds, tenant)) {
-                let queued = self.excess.iter().position(|(owner, other)| other.partition == span.partition && owner == tenant);
+                let queued = self
+                    .excess
+                    .iter()
+                    .position(|(owner, other)| other.partition == span.partition && owner == tenant);
                 match queued {
                     Some(queued) => self.excess[queued].1.entries.end = span.entries.end,
                     None => self.excess.push_back((tenant.clone(), span)),
@@ -160,12 +187,21 @@ impl LogAllowances {
             let (tenant, span) = &mut self.excess[0];
             let selection = Selection {
                 partition: span.partition,
-                scope: Scope { namespace: tenant.clone(), keys: Keys::All },
-                through: self.redactor.partitions.read(span.partition, |view| view.vector.clone()),
+                scope: Scope {
+                    namespace: tenant.clone(),
+                    keys: Keys::All,
+                },
+                through: self
+                    .redactor
+                    .partitions
+                    .read(span.partition, |view| view.vector.clone()),
                 readers: Readers::BackupsAndSinks,
             };
             // A partition without a quorum must not hold up the retention of the other partitions.
-            let step = tokio::time::timeout(5 * PHASE_TIME_MAX, self.redactor.step(&selection, &mut span.entries));
+            let step = tokio::time::timeout(
+                5 * PHASE_TIME_MAX,
+                self.redactor.step(&selection, &mut span.entries),
+            );
             let has_advanced = step.await.unwrap_or(Ok(false))?;
             idle_steps = if has_advanced { 0 } else { idle_steps + 1 };
         }
@@ -175,6 +211,8 @@ impl LogAllowances {
 
 /// Returns the size of the changes that a node retains for a tenant's feeds.
 fn allowance(namespaces: &NamespaceCatalog, holds: &Holds, tenant: &Namespace) -> u64 {
-    let quota = namespaces.read(tenant, |config| config.quota.bytes).unwrap_or(u64::MAX);
+    let quota = namespaces
+        .read(tenant, |config| config.quota.bytes)
+        .unwrap_or(u64::MAX);
     ALLOWANCE_BYTES_MIN.max(quota.min(holds.options.consumer_retention_bytes / SHARES))
 }

@@ -91,15 +91,16 @@ impl Redactor {
     ) -> Result<(Vec<Redaction>, LogIndex), ReadError> {
         let partition = selection.partition;
         let is_leader = self.groups.leads(partition);
-        let watermarks: Vec<VersionVector> = self.peers.iter().map(|peer| peer.watermark(partition)).collect();
+        let watermarks: Vec<VersionVector> =
+            self.peers.iter().map(|peer| peer.watermark(partition)).collect();
         let lineage = self.partitions.read(partition, |view| view.lineage.clone());
         let consumers = self.consumers.all()?;
         let mut positions = Vec::new();
         for consumer in consumers.iter() {
             if let Some(position) = consumer.cursor.position.get(usize::from(partition.0)) {
                 let mut position = lineage.expand(position);
-position.merge(&tenant_position(store, &consumer.id, selection)?.unwrap_or_default());
-positions.push((&consumer.id, position));
+                position.merge(&tenant_position(store, &consumer.id, selection)?.unwrap_or_default());
+                positions.push((&consumer.id, position));
             }
         }
         let mut redactions = Vec::new();
@@ -107,7 +108,11 @@ positions.push((&consumer.id, position));
             if !selection.through.covers(&commit.change_meta(0).dot) {
                 return ControlFlow::Continue(());
             }
-            if is_leader && watermarks.iter().any(|applied| applied.get(&commit.origin) < commit.last_seq()) {
+            if is_leader
+                && watermarks
+                    .iter()
+                    .any(|applied| applied.get(&commit.origin) < commit.last_seq())
+            {
                 return ControlFlow::Break(());
             }
             let mut changes = Vec::new();
@@ -125,7 +130,11 @@ positions.push((&consumer.id, position));
                 changes.push(number);
             }
             if !changes.is_empty() {
-                redactions.push(Redaction { index, changes, is_delivered: selection.readers >= Readers::BackupsAndSinks });
+                redactions.push(Redaction {
+                    index,
+                    changes,
+                    is_delivered: selection.readers >= Readers::BackupsAndSinks,
+                });
             }
             ControlFlow::Continue(())
         })?;
@@ -140,7 +149,9 @@ positions.push((&consumer.id, position));
             ConsumerId::Backup(_) => readers >= Readers::BackupsAndSinks,
             ConsumerId::Sink(name, _) => {
                 let configs = self.sinks.iter().filter(|sink| sink.name == *name);
-                let is_followed = configs.flat_map(|sink| &sink.namespaces).any(|followed| followed.covers(namespace));
+                let is_followed = configs
+                    .flat_map(|sink| &sink.namespaces)
+                    .any(|followed| followed.covers(namespace));
                 readers >= Readers::BackupsAndSinks && (is_followed || commit.notifies(number, *name))
             }
         }
@@ -148,7 +159,11 @@ positions.push((&consumer.id, position));
 }
 
 /// Returns a sink's position for the selected tenant, which no other tenant can hold back.
-fn tenant_position(store: &dyn Store, id: &ConsumerId, selection: &Selection) -> Result<Option<VersionVector>, ReadError> {
+fn tenant_position(
+    store: &dyn Store,
+    id: &ConsumerId,
+    selection: &Selection,
+) -> Result<Option<VersionVector>, ReadError> {
     let ConsumerId::Sink(name, region) = id else {
         return Ok(None);
     };

@@ -54,7 +54,12 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
-    pub(crate) fn start(self, conflict_log: ConflictLogTrimmer, allowances: LogAllowances, supervisor: &Supervisor) {
+    pub(crate) fn start(
+        self,
+        conflict_log: ConflictLogTrimmer,
+        allowances: LogAllowances,
+        supervisor: &Supervisor,
+    ) {
         let (retention, truncated) = (Arc::new(self), Arc::default());
         let schedule = Schedule::every(INTERVAL).fixed_rate();
         supervisor.spawn_worker(Spec::new("retention"), schedule, move || RetentionWorker {
@@ -63,7 +68,7 @@ impl Retention {
             next_checkpoint: Instant::now(),
             was_time_uncertain: false,
             conflict_log: conflict_log.clone(),
-allowances: allowances.clone(),
+            allowances: allowances.clone(),
             was_over_limit: false,
             truncated: Arc::clone(&truncated),
         });
@@ -126,7 +131,7 @@ struct RetentionWorker {
     next_checkpoint: Instant,
     was_time_uncertain: bool,
     conflict_log: ConflictLogTrimmer,
-allowances: LogAllowances,
+    allowances: LogAllowances,
     was_over_limit: bool,
     /// Local changes that were truncated from each partition's log before all peers acknowledged
     /// them. Survives restarts of the worker, because it is not stored on disk.
@@ -149,8 +154,12 @@ impl Worker for RetentionWorker {
         let expired = self.conflict_log.expire(self.retention.clock.passed_time()).await;
         let trimmed = self.conflict_log.trim_if_due().await.and(expired);
         activity.set_retry_pending(self.conflict_log.has_failed);
-let enforced = Box::pin(self.allowances.enforce(&self.retention.holds)).await;
-        truncated.and(purged).and(trimmed).and(enforced.map_err(external)).map(|()| Next::Scheduled)
+        let enforced = Box::pin(self.allowances.enforce(&self.retention.holds)).await;
+        truncated
+            .and(purged)
+            .and(trimmed)
+            .and(enforced.map_err(external))
+            .map(|()| Next::Scheduled)
     }
 }
 

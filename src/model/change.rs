@@ -199,7 +199,9 @@ impl Commit {
     /// Returns whether the change at `position` has a notification for `sink`.
     #[must_use]
     pub fn notifies(&self, position: usize, sink: SinkName) -> bool {
-        self.notifications.iter().any(|(of, notification)| *of == position && notification.sink == sink)
+        self.notifications
+            .iter()
+            .any(|(of, notification)| *of == position && notification.sink == sink)
     }
 
     /// Returns whether the commit consists only of purges.

@@ -223,7 +223,7 @@ impl Assembly {
             .start(&subtrees.maintenance);
         let parts = ErasureParts {
             erasures,
-redactor: wiring::maintenance::redactor(&handles, cluster, &partitions),
+            redactor: wiring::maintenance::redactor(&handles, cluster, &partitions),
             sweeper: wiring::objects::start(&handles, &coordinator, cluster, &subtrees.objects),
             compactor: wiring::packs::start(&handles, &packs, &subtrees.packs),
             handles: Arc::clone(&partitions),

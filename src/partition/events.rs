@@ -165,10 +165,12 @@ impl PageBuilder<'_> {
                     if self.event_bytes >= limits::PAGE_BYTES || commit.first_seq > covered + 1 {
                         break;
                     }
-if values::is_redacted_commit(&bytes) && misses_changes(filter, &commit, covered) {
-self.page.has_gap = true;
-if matches!(filter, LogFilter::Commits | LogFilter::Events(_)) { break; }
-}
+                    if values::is_redacted_commit(&bytes) && misses_changes(filter, &commit, covered) {
+                        self.page.has_gap = true;
+                        if matches!(filter, LogFilter::Commits | LogFilter::Events(_)) {
+                            break;
+                        }
+                    }
                     let added = self.add_changes(&commit, covered, filter)?;
                     self.page.has_activity |= is_activity(&commit);
                     position.advance(commit.origin, added);
@@ -340,7 +342,9 @@ fn misses_changes(filter: &LogFilter, commit: &Commit, after: Seq) -> bool {
             && match filter {
                 LogFilter::Commits => true,
                 LogFilter::Events(selector) => selector.namespace == change.record.namespace,
-                LogFilter::Sink { name, .. } => filter.selects(&change.record) || commit.notifies(index, *name),
+                LogFilter::Sink { name, .. } => {
+                    filter.selects(&change.record) || commit.notifies(index, *name)
+                }
             }
     })
 }

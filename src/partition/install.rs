@@ -60,7 +60,7 @@ impl PartitionEngine {
     pub(super) fn on_resync_step(&mut self, step: &ResyncStep) {
         self.maintenance.staged = match step {
             ResyncStep::Stage { number, .. } => number + 1,
-ResyncStep::RedactLog(_) => return,
+            ResyncStep::RedactLog(_) => return,
             _ => 0,
         };
         if *step == ResyncStep::StartEmpty {

@@ -19,7 +19,9 @@ use crate::model::vector::VersionVector;
 use crate::partition::engine::PartitionEngine;
 use crate::ports::error_chain;
 use crate::ports::store::Store;
-use crate::storage::partition::{EntryBuilder, EntryError, PurgeBatch, check_join_space, marks_from, rows_changed};
+use crate::storage::partition::{
+    EntryBuilder, EntryError, PurgeBatch, check_join_space, marks_from, rows_changed,
+};
 
 /// An internal maintenance operation on a partition. Each operation gets its own entry and is never
 /// batched with other work.
@@ -32,7 +34,7 @@ pub enum Maintenance {
     /// full disk.
     TruncateLog(LogTruncation),
     /// Removes changes from log entries that all regions have.
-RedactLog(Vec<Redaction>),
+    RedactLog(Vec<Redaction>),
     /// Purges tombstones and expired values in a local commit.
     PurgeRows(PurgeBatch),
     /// Purges these expired idempotency records.
@@ -61,7 +63,7 @@ impl Maintenance {
         match self {
             Self::Resync(step) => builder.import_rows(step),
             Self::TruncateLog(truncation) => builder.truncate_log(truncation),
-Self::RedactLog(redactions) => builder.redact_log(redactions)?,
+            Self::RedactLog(redactions) => builder.redact_log(redactions)?,
             // The region must not assign sequence numbers until its replica ID is confirmed.
             Self::PurgeRows(_) if !engine.services.local_replica.is_confirmed() => {}
             // The region may have started to leave while the purge was queued.
@@ -116,7 +118,7 @@ pub(super) struct MaintenanceQueue {
     /// Number of consecutive resync batches that this leader has staged.
     pub(super) staged: u32,
     /// Whether log entries may have shrunk since the next truncation was planned.
-has_redacted: bool,
+    has_redacted: bool,
 }
 
 impl MaintenanceQueue {
@@ -158,13 +160,13 @@ impl MaintenanceQueue {
         while let Some((mut next, done)) = self.waiting.pop_front() {
             match self.check(&mut next, store, state) {
                 Ok(()) => {
-match next {
-Maintenance::RedactLog(_) => self.has_redacted = true,
-Maintenance::TruncateLog(_) => self.has_redacted = false,
-_ => {}
-}
-return Some((next, done));
-}
+                    match next {
+                        Maintenance::RedactLog(_) => self.has_redacted = true,
+                        Maintenance::TruncateLog(_) => self.has_redacted = false,
+                        _ => {}
+                    }
+                    return Some((next, done));
+                }
                 Err(reason) => notify_done(done, Err(reason)),
             }
         }
@@ -191,15 +193,17 @@ return Some((next, done));
             Maintenance::Resync(ResyncStep::Join) => {
                 check_join_space(store, state.partition).map_err(|error| error_chain(&error))
             }
-Maintenance::TruncateLog(truncation) if self.has_redacted => {
-truncation.size_bytes = 0;
-let measured = marks_from(store, state.partition, truncation.from, |mark| {
-let is_removed = mark.index < truncation.first_index;
-if is_removed { truncation.size_bytes += mark.size_bytes; }
-is_removed
-});
-measured.map_err(|error| error_chain(&error))
-}
+            Maintenance::TruncateLog(truncation) if self.has_redacted => {
+                truncation.size_bytes = 0;
+                let measured = marks_from(store, state.partition, truncation.from, |mark| {
+                    let is_removed = mark.index < truncation.first_index;
+                    if is_removed {
+                        truncation.size_bytes += mark.size_bytes;
+                    }
+                    is_removed
+                });
+                measured.map_err(|error| error_chain(&error))
+            }
             Maintenance::Adopt(rows, compared_at) | Maintenance::AdoptLocally(rows, compared_at) => {
                 // A row may have changed and changed back, which only the log can reveal. Without
                 // the log, leave the rows to the next scrub.

@@ -60,7 +60,7 @@ pub(super) fn is_admitted(entry: &InFlight) -> bool {
     !entry.committed.is_empty()
         || !entry.waiters.sources.is_empty()
         || !entry.built.entry.aged.is_empty()
-|| matches!(entry.built.entry.resync_step, Some(ResyncStep::RedactLog(_)))
+        || matches!(entry.built.entry.resync_step, Some(ResyncStep::RedactLog(_)))
         || writes.any(|write| transaction_share(&write.transaction) > ReserveShare::None)
 }
 

@@ -163,7 +163,13 @@ pub fn decode_commit(bytes: &[u8]) -> Result<Commit, DecodeError> {
 fn decode_with_trailer(bytes: &[u8]) -> Result<(Commit, CommitTrailer), DecodeError> {
     let error = |detail: &str| Err(DecodeError::new("a commit", detail));
     let (commit, trailer): (Commit, CommitTrailer) = match bytes.split_last_chunk() {
-        Some((checked @ [CHECKED_COMMIT_FORMAT | EXTENDED_COMMIT_FORMAT | REDACTED_COMMIT_FORMAT, body @ ..], checksum)) => {
+        Some((
+            checked @ [
+                CHECKED_COMMIT_FORMAT | EXTENDED_COMMIT_FORMAT | REDACTED_COMMIT_FORMAT,
+                body @ ..,
+            ],
+            checksum,
+        )) => {
             if *checksum != commit_checksum(checked) {
                 return error("its checksum does not match");
             }
@@ -248,9 +254,12 @@ impl TryFrom<Bytes> for EncodedCommit {
     type Error = DecodeError;
 
     fn try_from(bytes: Bytes) -> Result<Self, DecodeError> {
-if is_redacted_commit(&bytes) {
-return Err(DecodeError::new("a commit", "it is redacted and cannot be applied"));
-}
+        if is_redacted_commit(&bytes) {
+            return Err(DecodeError::new(
+                "a commit",
+                "it is redacted and cannot be applied",
+            ));
+        }
         let (commit, trailer) = decode_with_trailer(&bytes)?;
         Ok(Self {
             commit,
@@ -293,7 +302,10 @@ impl CommitHeader {
 /// [`DecodeError`] if the header is malformed.
 pub fn peek_commit(bytes: &[u8]) -> Result<CommitHeader, DecodeError> {
     match bytes.split_first() {
-        Some((&(COMMIT_FORMAT | CHECKED_COMMIT_FORMAT | EXTENDED_COMMIT_FORMAT | REDACTED_COMMIT_FORMAT), rest)) => {
+        Some((
+            &(COMMIT_FORMAT | CHECKED_COMMIT_FORMAT | EXTENDED_COMMIT_FORMAT | REDACTED_COMMIT_FORMAT),
+            rest,
+        )) => {
             let (header, _) = codec::decode_prefix::<CommitHeader>("a commit", rest)?;
             // Repeat the check from `decode_commit`, because `CommitHeader::last` relies on it even
             // if the stored bytes are corrupt.

@@ -43,7 +43,7 @@ pub(crate) fn build(node: &Handles, coordinator: &Coordinator, raft: Option<&Raf
 /// The dependencies of the workers, other than the node's handles and the coordinator.
 pub(crate) struct ErasureParts {
     pub(crate) erasures: Arc<Erasures>,
-pub(crate) redactor: Arc<Redactor>,
+    pub(crate) redactor: Arc<Redactor>,
     pub(crate) sweeper: Arc<Sweeper>,
     pub(crate) compactor: Compactor,
     pub(crate) handles: Arc<[PartitionHandle]>,
@@ -65,9 +65,9 @@ pub(crate) fn start(node: &Handles, coordinator: &Coordinator, parts: ErasurePar
         namespaces: Arc::clone(&node.namespaces),
         chunks: Arc::clone(&node.chunks),
         replicas: Arc::clone(&coordinator.replicas),
-clock: Arc::clone(&node.clock),
-feed_retention: node.replication.feed_retention,
-redactor: parts.redactor,
+        clock: Arc::clone(&node.clock),
+        feed_retention: node.replication.feed_retention,
+        redactor: parts.redactor,
         sweeper: parts.sweeper,
         compactor: parts.compactor,
         handles: parts.handles,

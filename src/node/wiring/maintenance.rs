@@ -10,8 +10,8 @@ use crate::maintenance::holds::Holds;
 use crate::maintenance::redaction::Redactor;
 use crate::maintenance::watch::{self, LagObserver};
 use crate::maintenance::{
-    Comparer, ConflictLogTrimmer, LogAllowances, Purger, ReplicaFinder, Retention, Scrubber, SearchIndexer, SearchMeter,
-    Verifier,
+    Comparer, ConflictLogTrimmer, LogAllowances, Purger, ReplicaFinder, Retention, Scrubber, SearchIndexer,
+    SearchMeter, Verifier,
 };
 use crate::node::wiring::handles::Handles;
 use crate::node::wiring::replication::row_fetcher;
@@ -26,7 +26,7 @@ pub(crate) fn start_retention(
     handles: &Arc<[PartitionHandle]>,
     supervisor: &Supervisor,
 ) {
-let storage = &cluster.storage;
+    let storage = &cluster.storage;
     let conflict_log = ConflictLogTrimmer::new(
         node.identity.region,
         node.database.clone(),
@@ -53,11 +53,15 @@ let storage = &cluster.storage;
             ages: Mutex::default(),
         },
     };
-let allowances = LogAllowances::new(redactor(node, cluster, handles), Arc::clone(&node.namespaces));
+    let allowances = LogAllowances::new(redactor(node, cluster, handles), Arc::clone(&node.namespaces));
     retention.start(conflict_log, allowances, supervisor);
 }
 
-pub(crate) fn redactor(node: &Handles, cluster: &ClusterConfig, handles: &Arc<[PartitionHandle]>) -> Arc<Redactor> {
+pub(crate) fn redactor(
+    node: &Handles,
+    cluster: &ClusterConfig,
+    handles: &Arc<[PartitionHandle]>,
+) -> Arc<Redactor> {
     Arc::new(Redactor {
         database: node.database.clone(),
         peers: Arc::clone(&node.peers),

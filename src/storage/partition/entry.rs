@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::model::change::{CommitTrailer, EncodedCommit};
 use crate::model::digest::{Digest, RowHasher};
-use crate::model::entry::{Redaction, AgedOutcome, Entry, ResyncStep};
+use crate::model::entry::{AgedOutcome, Entry, Redaction, ResyncStep};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::idempotency::{Idempotency, IdempotencyRecord, Outcome, TransactionRejection, WriteResult};
@@ -489,10 +489,10 @@ impl<'a> EntryBuilder<'a> {
         }
         self.purge_outcomes(entry.aged)?;
         self.adopt(entry.repairs)?;
-match entry.resync_step {
-Some(ResyncStep::RedactLog(redactions)) => self.redact_log(redactions)?,
-step => self.entry.resync_step = step,
-}
+        match entry.resync_step {
+            Some(ResyncStep::RedactLog(redactions)) => self.redact_log(redactions)?,
+            step => self.entry.resync_step = step,
+        }
         self.record_loss(entry.lost_incarnation);
         entry
             .pack_change
@@ -545,7 +545,11 @@ step => self.entry.resync_step = step,
     /// Replaces changes in the log with placeholders. Skips entries that have been truncated.
     pub fn redact_log(&mut self, redactions: Vec<Redaction>) -> Result<(), ReadError> {
         for redaction in &redactions {
-            let key = LogKey { partition: self.state.partition, index: redaction.index }.encode();
+            let key = LogKey {
+                partition: self.state.partition,
+                index: redaction.index,
+            }
+            .encode();
             let Some(stored) = self.rows.store.get(Family::Log, &key)? else {
                 continue;
             };
@@ -555,12 +559,15 @@ step => self.entry.resync_step = step,
                     change.redact();
                 }
             }
-if redaction.is_delivered {
-commit.notifications.retain(|(position, _)| !redaction.changes.contains(position));
-}
+            if redaction.is_delivered {
+                commit
+                    .notifications
+                    .retain(|(position, _)| !redaction.changes.contains(position));
+            }
             let redacted = values::encode_redacted_commit(&commit);
             self.writes.put(Family::Log, &key, &redacted);
-            self.state.log_bytes = self.state.log_bytes.saturating_sub(stored.len() as u64) + redacted.len() as u64;
+            self.state.log_bytes =
+                self.state.log_bytes.saturating_sub(stored.len() as u64) + redacted.len() as u64;
         }
         self.entry.resync_step = Some(ResyncStep::RedactLog(redactions));
         Ok(())

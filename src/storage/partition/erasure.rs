@@ -144,8 +144,8 @@ pub fn has_logged(
 ) -> Result<bool, ReadError> {
     let mut is_logged = false;
     for last in vector.iter() {
-let range = LogSeqKey::range(partition, last.replica, 0, last.seq.saturating_add(1));
-is_logged |= has_keys(store, Family::LogSeqs, &range)?;
+        let range = LogSeqKey::range(partition, last.replica, 0, last.seq.saturating_add(1));
+        is_logged |= has_keys(store, Family::LogSeqs, &range)?;
     }
     Ok(is_logged)
 }

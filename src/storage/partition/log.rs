@@ -91,7 +91,11 @@ pub fn commits_from(
     mut visit: impl FnMut(LogEntry) -> ControlFlow<()>,
 ) -> Result<(), ReadError> {
     let mut visit = |entry: LogEntry| {
-        if values::is_redacted_commit(&entry.commit) { ControlFlow::Break(()) } else { visit(entry) }
+        if values::is_redacted_commit(&entry.commit) {
+            ControlFlow::Break(())
+        } else {
+            visit(entry)
+        }
     };
     let mut next = first;
     loop {

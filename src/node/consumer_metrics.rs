@@ -62,15 +62,11 @@ pub(super) fn render_consumers(page: &mut Page, node: &Handles) {
             node.replication.consumer_retention_bytes,
         );
     render_backups_and_sinks(page, node);
-    let mut lags = Vec::new();
-    for (sink, counts) in node.counters.sinks.all() {
-        for (tenant, age_ms) in &*counts.tenant_ages_ms.lock() {
-            let labels = label("sink", sink.as_str()) + &label("tenant", tenant.as_str());
-            lags.push((labels, age_ms / 1000));
-        }
-    }
-    page.help("Age of a tenant's oldest event that this node is trying to deliver")
-        .gauges("sink_tenant_lag_seconds", lags);
+    let lagging = self::samples("sink", &node.counters.sinks, |counts| {
+        counts.lagging_tenants.load(Ordering::Relaxed)
+    });
+    page.help("Tenants whose oldest undelivered event is more than ten seconds old")
+        .gauges("sink_lagging_tenants", lagging);
 }
 
 fn render_backups_and_sinks(page: &mut Page, node: &Handles) {

@@ -41,6 +41,8 @@ const STORED_POSITIONS_MAX: usize = 32;
 const PROGRESS_RETENTION: Duration = Duration::from_secs(14 * 24 * 3600);
 /// Interval between updates of the stored position, which bounds the duplicates after a crash.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
+/// Age of a tenant's oldest event above which the tenant counts as lagging. Allows for five retries.
+const LAGGING_AGE_MS: u64 = 10_000;
 /// Pause between two passes over the logs, so that a busy node reads several commits at once.
 const READ_PAUSE: Duration = Duration::from_millis(10);
 
@@ -389,15 +391,14 @@ impl<'a> Pipeline<'a> {
 
     fn report_lag(&self) {
         let now = self.sinks.log.clock.now();
-        let mut oldest_age_ms = 0_u64;
-        let mut ages_ms = BTreeMap::<Tenant, u64>::new();
-        for (tenant, backlog) in &self.backlogs {
-            let age_ms = backlog.oldest().map_or(0, |oldest| now.millis_since(oldest));
-            oldest_age_ms = oldest_age_ms.max(age_ms);
-            ages_ms.extend(tenant.map(|tenant| (tenant, age_ms)));
-        }
+        let oldest = self.backlogs.values().filter_map(Backlog::oldest);
+        let ages_ms: Vec<u64> = oldest.map(|time| now.millis_since(time)).collect();
+        let lagging = ages_ms.iter().filter(|age_ms| **age_ms > LAGGING_AGE_MS).count();
+        let oldest_age_ms = ages_ms.into_iter().max().unwrap_or(0);
         self.counts.oldest_age_ms.store(oldest_age_ms, Ordering::Relaxed);
-        *self.counts.tenant_ages_ms.lock() = ages_ms;
+        self.counts
+            .lagging_tenants
+            .store(lagging as u64, Ordering::Relaxed);
     }
 
     async fn store(&self) -> Result<(), RegionError> {

@@ -73,7 +73,7 @@ impl Sinks {
         if regions.is_empty() {
             let counts = self.counters.sinks.get(config.name);
             counts.oldest_age_ms.store(0, Ordering::Relaxed);
-            counts.tenant_ages_ms.lock().clear();
+            counts.lagging_tenants.store(0, Ordering::Relaxed);
             counts.dead_letters.store(0, Ordering::Relaxed);
         }
         let pipelines = regions.iter().map(|&region| async move {

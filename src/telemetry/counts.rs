@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use strum::VariantArray as _;
 
-use crate::model::ids::{BackupName, SinkName, Tenant};
+use crate::model::ids::{BackupName, SinkName};
 use crate::model::lifecycle::ExpiredKind;
 use crate::model::merge::MergeFailure;
 use crate::model::placement::PlacementName;
@@ -132,8 +132,7 @@ pub struct SinkCounts {
     pub failures: Counter,
     /// Age of the oldest event that was read from the log but not delivered.
     pub oldest_age_ms: AtomicU64,
-    /// The same age for each tenant that has such an event.
-    pub tenant_ages_ms: Mutex<BTreeMap<Tenant, u64>>,
+    pub lagging_tenants: AtomicU64,
     pub dead_letters: AtomicU64,
 }
 

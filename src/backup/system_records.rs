@@ -25,7 +25,7 @@ use crate::model::namespace::NamespaceChange;
 use crate::wire::{access_key, audit_head, merge_handler, namespace};
 
 /// Prefixes of the `_iam` records that only describe the operation of the original cluster.
-const OPERATIONAL_PREFIXES: [&str; 9] = [
+const OPERATIONAL_PREFIXES: [&str; 10] = [
     audit_head::PREFIX,
     "backup-job:",
     "consumer:backup/",

@@ -58,6 +58,13 @@ pub enum ConfigError {
     #[error("region {0} does not dial itself: pass another region, or a node in another region, to --peer")]
     LocalRegion(RegionId),
     #[error(
+        "{0} serves plain HTTP to other machines: create a certificate with `atoll certs https` and \
+         add [https] to the configuration"
+    )]
+    UnencryptedListener(HostPort),
+    #[error("backup {0} is not encrypted: set key_file, and use a new target")]
+    UnencryptedBackup(String),
+    #[error(
         "node {node} cannot share a machine with node {other}: {field} {address} is taken; give each its own port"
     )]
     ListenConflict {

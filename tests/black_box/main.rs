@@ -73,6 +73,7 @@ mod stalls;
 mod supervised;
 mod targets;
 mod tenant_erasure;
+mod tenant_hsts;
 mod tenant_identity;
 mod tenant_jwt;
 mod tenant_quota;

@@ -241,6 +241,27 @@ async fn identify_proxy(stream: &mut TcpStream, proxy: Client, conn: &Connection
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Encrypted;
 
+/// Returns whether the response to `request` needs `Strict-Transport-Security` (RFC 6797).
+///
+/// Browsers apply the header to all ports of a host. `localhost` is exempt, because a forwarded
+/// port would otherwise make every local HTTP server unreachable.
+fn needs_hsts(request: &Request<Body>) -> bool {
+    if request.extensions().get::<Encrypted>().is_none() {
+        return false;
+    }
+    let host = request.headers().get(header::HOST);
+    let name = host.and_then(|host| host.to_str().ok()?.split(':').next());
+    !name.is_some_and(|name| name.eq_ignore_ascii_case("localhost"))
+}
+
+/// Restricts browsers to HTTPS for one year. Excludes subdomains, which can be other services.
+fn add_hsts(response: &mut Response<Body>) {
+    let policy = HeaderValue::from_static("max-age=31536000");
+    response
+        .headers_mut()
+        .insert(header::STRICT_TRANSPORT_SECURITY, policy);
+}
+
 /// Adds the client and the connection to the extensions of a request.
 fn add_extensions(request: &mut Request<Body>, peer: Peer, conn: &Arc<Connection>) -> Result<(), Problem> {
     let mut client = peer.client;
@@ -328,6 +349,7 @@ where
             // The body is not read, so the connection cannot be reused.
             state.close_after_response();
         }
+        let sends_hsts = needs_hsts(&request);
         let pending = prepared.map(|()| handler(request));
         let progress = Arc::clone(state);
         async move {
@@ -335,6 +357,9 @@ where
                 Ok(pending) => pending.await,
                 Err(problem) => problem.into_response(),
             };
+            if sends_hsts {
+                add_hsts(&mut response);
+            }
             if progress.is_last() {
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(header::CONNECTION, close);

@@ -66,6 +66,10 @@ pub(crate) struct ServeArgs {
     /// nonexistent.
     #[arg(long)]
     start_empty: bool,
+    /// Reject a configuration that serves plain HTTP to other machines or writes an unencrypted
+    /// backup, instead of logging a warning
+    #[arg(long, env = "ATOLL_REQUIRE_ENCRYPTION")]
+    require_encryption: bool,
     #[command(flatten)]
     telemetry: TelemetryArgs,
     /// Offset the system clock to simulate clock skew
@@ -97,7 +101,8 @@ impl ServeArgs {
 
     async fn serve(self, mut signals: Signals) -> Result<(), Box<dyn Error>> {
         let (path, region, peers) = (self.config.clone(), self.region, self.peer);
-        let load = move || load(&path, &region, &peers);
+        let checked_node = self.require_encryption.then_some(self.node);
+        let load = move || load(&path, &region, &peers, checked_node);
         let mut config = load()?;
         let traces = self.telemetry.start_traces()?;
         let default_certs_dir = self
@@ -128,6 +133,7 @@ impl ServeArgs {
             () = signals.wait_for_shutdown() => return Ok(()),
         };
         tracing::info!(node = %node.id(), region = %node.region(), url = %node.url(), "serving");
+        warn_if_unencrypted(&config, self.node);
         let signal = loop {
             let next = tokio::select! {
                 signal = signals.next() => match signal {
@@ -156,16 +162,44 @@ impl ServeArgs {
     }
 }
 
+/// Loads the configuration. If `checked_node` is set, that node must pass [`check_encryption`].
 fn load(
     path: &Path,
     local_region: &RegionId,
     peers: &[(RegionId, HostPort)],
+    checked_node: Option<NodeId>,
 ) -> Result<ClusterConfig, ConfigError> {
     let mut config = ClusterConfig::load(path)?;
     for (region, address) in peers {
         config.override_peer_address(local_region, region, address)?;
     }
+    if let Some(node) = checked_node {
+        check_encryption(&config, node)?;
+    }
     Ok(config)
+}
+
+/// Checks that node `id` serves plain HTTP only on loopback addresses, and that the cluster writes
+/// only encrypted backups.
+fn check_encryption(config: &ClusterConfig, id: NodeId) -> Result<(), ConfigError> {
+    let (_, node) = config.node(&id)?;
+    for address in std::iter::once(&node.http_listen).chain(&node.s3_listen) {
+        if config.https.is_none() && !address.is_loopback() {
+            return Err(ConfigError::UnencryptedListener(address.clone()));
+        }
+    }
+    for backup in &config.backups {
+        if backup.region.is_some() && backup.target.key_file.is_none() {
+            return Err(ConfigError::UnencryptedBackup(backup.name.to_string()));
+        }
+    }
+    Ok(())
+}
+
+fn warn_if_unencrypted(config: &ClusterConfig, id: NodeId) {
+    if let Err(error) = check_encryption(config, id) {
+        tracing::warn!(node = %id, %error, "the configuration exposes unencrypted data");
+    }
 }
 
 /// Applies a new configuration, rolling back to the previous one on failure. Returns whether the
@@ -180,6 +214,7 @@ async fn reload_or_roll_back(
     tracing::info!(node = %id, "regions.toml or the certificates have changed; requests are paused during the reload");
     let Err(error) = node.reload(next, file.requests_new_incarnation()).await else {
         tracing::info!(node = %id, "reloaded regions.toml and the certificates");
+        warn_if_unencrypted(next, id);
         file.record(Ok(()));
         return Ok(true);
     };
@@ -196,6 +231,28 @@ async fn reload_or_roll_back(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn encryption_is_required_for_public_listeners_and_written_backups() {
+        let backup = "[[backup]]\nname = 'main'\ntarget = '/backup'";
+        for (extra, is_accepted) in [
+            (String::new(), true),
+            ("http_listen = '0.0.0.0:80'".to_owned(), false),
+            ("s3 = '10.0.0.1:90'".to_owned(), false),
+            ("http_listen = '0.0.0.0:80'\n[https]".to_owned(), true),
+            (format!("{backup}\nregion = 'us'"), false),
+            (format!("{backup}\nregion = 'us'\nkey_file = '/key'"), true),
+            (format!("{backup}\nread_only = true"), true),
+        ] {
+            let text = format!(
+                "cluster = 'test'\n[[region]]\nid = 'us'\n[[region.node]]\nid = 'us-1'\n\
+                 http = '127.0.0.1:80'\nquic = '127.0.0.1:70'\n{extra}"
+            );
+            let config = ClusterConfig::parse("regions.toml", &text).unwrap();
+            let checked = check_encryption(&config, "us-1".parse().unwrap());
+            assert_eq!(checked.is_ok(), is_accepted, "{extra}");
+        }
+    }
 
     #[test]
     fn peer_parses_region_and_address() {

@@ -87,11 +87,13 @@ impl Verified {
             Parent::Operator => (Grant::for_role(Role::Admin), None),
             Parent::User(user) => (access.rules.providers.grant_of(user.principal)?, None),
         };
+        let namespaces = &security.authorizer.namespaces;
         // A claim mapping rule outlives its tenant, whose name may have been reused.
         if let Some(tenant) = grant.tenant
             && session.user().is_some()
-            && session.origin.at != WallTime::default()
-            && session.origin.at < security.authorizer.namespaces.tenant_generation(tenant).wall()
+            && (namespaces.is_retired(tenant)
+                || (session.origin.at != WallTime::default()
+                    && session.origin.at < namespaces.tenant_start(tenant).wall()))
         {
             return None;
         }

@@ -262,6 +262,7 @@ async fn tenant_admin_erases_and_sees_only_the_tenants_data() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     node.send(&acme, &erase("shop")).await.problem(409, "conflict");
+    node.send(&node.login, &erase("acme/shop")).await.expect(202);
     node.send(&other, &erase("shop")).await.expect(202);
 }
 

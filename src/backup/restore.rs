@@ -497,7 +497,7 @@ impl<'a> Restore<'a> {
             self.move_homes(reconcilers).await;
             return Ok(());
         }
-        Box::pin(self.restore_retention_caps()).await?;
+        Box::pin(self.restore_tenants()).await?;
         Box::pin(placements.apply(self)).await?;
         for key in keys {
             self.system_reconciler().write(&key).await?;

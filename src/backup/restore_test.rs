@@ -476,3 +476,22 @@ async fn manifest_format_follows_the_feature_level() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_restore_remembers_dropped_tenants() {
+    let target = tempdir().unwrap();
+    let source = region(1, &target, WRITER).start().await;
+    source[0].write("DELETE /v1/data/acme%2F", "").await;
+    let tenant = "acme".parse().unwrap();
+    let generation = source[0].handles().namespaces.tenant_generation(tenant);
+    run(&source[0], "create").await;
+    source.stop().await;
+    let clone = region(1, &target, READER).start().await;
+    run(&clone[0], "restore?all=true").await;
+    assert_eq!(
+        clone[0].handles().namespaces.tenant_generation(tenant),
+        generation
+    );
+    assert!(clone[0].handles().namespaces.is_retired(tenant));
+    clone.stop().await;
+}

@@ -14,11 +14,13 @@ use crate::backup::restore::{Restore, RestoreScope};
 use crate::backup::target::Target;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::retention_caps::{self, RetentionCaps};
-use crate::catalog::{kms_keys, system_records};
+use crate::catalog::tenant_names::{self, TenantName};
+use crate::catalog::{iam_values, kms_keys, system_records};
 use crate::coordinator::kms_keys::identity;
 use crate::coordinator::proxied;
 use crate::model::change::ConflictPolicy;
 use crate::model::feed::{Event, Selector, Value};
+use crate::model::generations::Generations;
 use crate::model::ids::{HandlerName, Namespace, Tenant};
 use crate::model::merge::MergeHandler;
 use crate::model::namespace::NamespaceChange;
@@ -91,8 +93,9 @@ impl Restore<'_> {
             for event in page {
                 let key = event.row.record.key.as_str();
                 let is_operational = OPERATIONAL_PREFIXES.iter().any(|prefix| key.starts_with(prefix));
-                let is_restored =
-                    access_key::is_key(&event.row.record) || key.starts_with(retention_caps::PREFIX);
+                let is_restored = access_key::is_key(&event.row.record)
+                    || key.starts_with(retention_caps::PREFIX)
+                    || key.starts_with(tenant_names::PREFIX);
                 if !is_operational && !is_restored {
                     let kind = key.split([':', '/']).next().unwrap_or(key);
                     *counts.entry(kind.to_owned()).or_default() += 1;
@@ -165,18 +168,34 @@ impl Restore<'_> {
                     .verify(id, &content.payload)
                     .ok()
                     .and_then(|key| key.grant.tenant);
-                tenant.is_some_and(|tenant| version.hlc < self.settings.tenant_generation(tenant))
+                tenant.is_some_and(|tenant| self.settings.is_of_dropped_tenant(tenant, version.hlc))
             });
         }
         false
     }
 
-    /// Restores the Object Lock limits of all tenants.
-    pub(super) async fn restore_retention_caps(&self) -> Result<(), BackupError> {
+    /// Restores the generations and Object Lock limits of all tenants. Must precede the access keys.
+    pub(super) async fn restore_tenants(&self) -> Result<(), BackupError> {
+        let generation = |tenant| {
+            self.settings
+                .tenant_generation(tenant)
+                .max(self.backups.namespaces.tenant_generation(tenant))
+        };
+        let mut dropped = self.settings.generations(Generations::tenants);
+        dropped.extend(self.settings.tenant_names.tenants());
+        dropped.sort_unstable();
+        dropped.dedup();
+        for tenant in dropped {
+            let state = TenantName {
+                generation: generation(tenant),
+                is_retired: self.settings.is_retired(tenant),
+            };
+            let write = iam_values::put(TenantName::record(tenant).key.as_str(), &state);
+            self.backups.global_iam.write_all(vec![write]).await?;
+        }
         for tenant in self.settings.retention_caps.tenants() {
             if let Some(days) = self.settings.max_retention_days(tenant) {
-                let write =
-                    RetentionCaps::write(tenant, self.backups.namespaces.tenant_generation(tenant), days);
+                let write = RetentionCaps::write(tenant, generation(tenant), days);
                 self.backups.global_iam.write_all(vec![write]).await?;
             }
         }

@@ -205,7 +205,7 @@ impl AccessCatalog {
 
     fn predates_drop(&self, known: &KnownKey) -> bool {
         let owned = known.key.grant.tenant.zip(known.written);
-        owned.is_some_and(|(tenant, written)| written < self.namespaces.tenant_generation(tenant))
+        owned.is_some_and(|(tenant, written)| self.namespaces.is_of_dropped_tenant(tenant, written))
     }
 
     fn is_managed_by(&self, known: &KnownKey, admin: &Grant) -> bool {

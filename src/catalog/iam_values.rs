@@ -21,11 +21,19 @@ use crate::wire::keys::row::KeyRange;
 
 const FORMAT: u8 = 1;
 
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
+    codec::encode_versioned(FORMAT, value)
+}
+
+pub(super) fn decode_payload<T: DeserializeOwned>(payload: &[u8]) -> Result<T, DecodeError> {
+    codec::decode_versioned("a system record", FORMAT, payload)
+}
+
 /// Returns the write that stores `value` under `key`.
 pub(crate) fn put(key: &str, value: &impl Serialize) -> WriteRequest {
     let content = Content {
         content_type: "application/octet-stream".to_owned(),
-        payload: codec::encode_versioned(FORMAT, value).into(),
+        payload: encode(value).into(),
         expires_at: None,
     };
     write(
@@ -75,7 +83,7 @@ pub(crate) fn decode<T: DeserializeOwned>(row: &RegisterRow) -> Result<Option<T>
         .iter()
         .rev()
         .find_map(|version| version.content.as_ref());
-    let decoded = newest.map(|content| codec::decode_versioned("a system record", FORMAT, &content.payload));
+    let decoded = newest.map(|content| decode_payload(&content.payload));
     decoded.transpose()
 }
 

@@ -22,11 +22,12 @@ pub struct CatalogLoader {
 impl CatalogLoader {
     fn catalogs(&self) -> impl Iterator<Item = &dyn Catalog> {
         let namespaces = &*self.namespaces;
-        let own: [&dyn Catalog; 5] = [
+        let own: [&dyn Catalog; 6] = [
             namespaces,
             &namespaces.restore,
             &namespaces.dns_drains,
             &namespaces.link_caps,
+            &namespaces.tenant_names,
             &namespaces.retention_caps,
         ];
         let access = self.access.as_deref().map(|access| access as &dyn Catalog);

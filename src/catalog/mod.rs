@@ -24,3 +24,4 @@ pub(crate) mod retention_caps;
 pub(crate) mod revocations;
 pub mod scope;
 pub(crate) mod system_records;
+pub(crate) mod tenant_names;

@@ -15,6 +15,7 @@ use crate::catalog::link_caps::LinkCaps;
 use crate::catalog::restore::{self, RestoreState};
 use crate::catalog::retention_caps::{self, RetentionCaps};
 use crate::catalog::system_records::{self, Catalog, read_all};
+use crate::catalog::tenant_names::{self, TenantName, TenantNames};
 use crate::model::binding::{Binding, BindingState};
 use crate::model::bucket::{self, Bucket};
 use crate::model::change::ConflictPolicy;
@@ -70,6 +71,7 @@ pub struct NamespaceCatalog {
     pub restore: RestoreState,
     pub(crate) dns_drains: DnsDrains,
     pub(crate) link_caps: LinkCaps,
+    pub(crate) tenant_names: TenantNames,
     pub(crate) retention_caps: RetentionCaps,
 }
 
@@ -106,6 +108,10 @@ impl NamespaceCatalog {
             system_records::record_ids_with_prefix(store, &Namespace::iam(), retention_caps::PREFIX)?
         {
             system_records::read(&catalog.retention_caps, store, &record)?;
+        }
+        for record in system_records::record_ids_with_prefix(store, &Namespace::iam(), tenant_names::PREFIX)?
+        {
+            system_records::read(&catalog.tenant_names, store, &record)?;
         }
         Ok(catalog)
     }
@@ -171,11 +177,34 @@ impl NamespaceCatalog {
     /// Returns the timestamp of a tenant's latest drop, or zero. Older records that name the tenant
     /// belong to a predecessor (decision 0118).
     pub fn tenant_generation(&self, tenant: Tenant) -> Hlc {
+        let restored = self
+            .tenant_name(tenant)
+            .map_or(Hlc::ZERO, |(name, _)| name.generation);
         let generations = self.global.as_deref().unwrap_or(self).generations.read();
         if generations.is_empty() {
-            return Hlc::ZERO;
+            return restored;
         }
-        generations.current(&Namespace::for_tenant(tenant))
+        generations.current(&Namespace::for_tenant(tenant)).max(restored)
+    }
+
+    fn tenant_name(&self, tenant: Tenant) -> Option<(TenantName, Hlc)> {
+        self.global.as_deref().unwrap_or(self).tenant_names.get(tenant)
+    }
+
+    /// Returns whether a tenant was dropped and its name has not been reused.
+    pub fn is_retired(&self, tenant: Tenant) -> bool {
+        self.tenant_name(tenant).is_some_and(|(name, _)| name.is_retired)
+    }
+
+    /// Returns the timestamp at which a tenant's name was last dropped or reused, or zero.
+    pub fn tenant_start(&self, tenant: Tenant) -> Hlc {
+        let reused = self.tenant_name(tenant).map_or(Hlc::ZERO, |(_, written)| written);
+        self.tenant_generation(tenant).max(reused)
+    }
+
+    /// Returns whether an access key with the timestamp `written` belongs to a dropped tenant.
+    pub fn is_of_dropped_tenant(&self, tenant: Tenant, written: Hlc) -> bool {
+        self.is_retired(tenant) || written < self.tenant_start(tenant)
     }
 
     /// Returns a tenant's Object Lock limit, or `None` if no cluster admin has set it.

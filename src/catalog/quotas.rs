@@ -9,13 +9,19 @@ use crate::catalog::namespace_usage::UsageTable;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::model::chunk::ChunkOwner;
 use crate::model::generations::Generations;
-use crate::model::ids::{Namespace, PartitionCount};
+use crate::model::ids::{Namespace, PartitionCount, Tenant};
 use crate::model::limits;
 use crate::model::placement::PlacementName;
 use crate::model::usage::{ChunkBudget, Growth, NamespaceUsage, Quota, QuotaExceeded, Usage};
 
 /// The usage tables of a node's engines, by placement.
-type EngineTables = BTreeMap<Option<PlacementName>, Weak<UsageTable>>;
+type EngineTables = BTreeMap<Option<PlacementName>, EngineTable>;
+
+#[derive(Clone)]
+struct EngineTable {
+    usage: Weak<UsageTable>,
+    namespaces: Weak<NamespaceCatalog>,
+}
 
 /// Storage usage per namespace, and the quotas that limit it.
 pub struct Quotas {
@@ -36,8 +42,14 @@ impl Quotas {
         let engines = global
             .map(|global| Arc::clone(&global.engines))
             .unwrap_or_default();
-        engines.write().retain(|_, table| table.strong_count() > 0);
-        engines.write().insert(name, Arc::downgrade(&usage));
+        engines.write().retain(|_, table| table.usage.strong_count() > 0);
+        engines.write().insert(
+            name,
+            EngineTable {
+                usage: Arc::downgrade(&usage),
+                namespaces: Arc::downgrade(&namespaces),
+            },
+        );
         Self {
             namespaces,
             usage,
@@ -57,7 +69,12 @@ impl Quotas {
             return self.usage.in_region(stored);
         }
         let mut total = Usage::default();
-        for table in self.engines.read().values().filter_map(Weak::upgrade) {
+        for table in self
+            .engines
+            .read()
+            .values()
+            .filter_map(|table| table.usage.upgrade())
+        {
             total += table.in_region(stored);
         }
         total
@@ -71,6 +88,22 @@ impl Quotas {
         let mut usage = self.usage.local_totals();
         usage.retain(|stored, _| self.namespaces.is_dropped(stored));
         usage
+    }
+
+    /// Returns whether any engine of this node still has data from before a tenant's latest drop.
+    pub fn has_dropped_data(&self, tenant: Tenant) -> bool {
+        let engines: Vec<_> = self.engines.read().values().cloned().collect();
+        engines.iter().any(|engine| {
+            let Some((table, namespaces)) = engine.usage.upgrade().zip(engine.namespaces.upgrade()) else {
+                return false;
+            };
+            table.local_totals().iter().any(|(stored, usage)| {
+                stored.tenant() == Some(tenant)
+                    && !stored.is_whole_tenant()
+                    && usage.has_data()
+                    && namespaces.is_dropped(stored)
+            })
+        })
     }
 
     /// Returns the exhausted quotas that keep a namespace from growing in this region.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::catalog::iam_values;
 use crate::catalog::system_records::Catalog;
@@ -15,15 +16,22 @@ use crate::wire::codec::DecodeError;
 
 pub(crate) const PREFIX: &str = "retention-cap/";
 
-/// Caches the cap records. A record holds the tenant's generation and a number of days.
+/// The longest retention that one generation of a tenant may set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RetentionCap {
+    generation: Hlc,
+    days: u32,
+}
+
+/// Caches the cap records.
 #[derive(Debug, Default)]
-pub(crate) struct RetentionCaps(Mutex<BTreeMap<Tenant, (Hlc, u32)>>);
+pub(crate) struct RetentionCaps(Mutex<BTreeMap<Tenant, RetentionCap>>);
 
 impl RetentionCaps {
     /// Returns the cap that was set for one generation of a tenant.
     pub(super) fn days(&self, tenant: Tenant, generation: Hlc) -> Option<u32> {
-        let (capped, days) = *self.0.lock().get(&tenant)?;
-        (capped == generation).then_some(days)
+        let cap = *self.0.lock().get(&tenant)?;
+        (cap.generation == generation).then_some(cap.days)
     }
 
     /// Returns the tenants that have a cap in any generation.
@@ -33,7 +41,7 @@ impl RetentionCaps {
 
     /// Returns the write that sets a cap.
     pub(crate) fn write(tenant: Tenant, generation: Hlc, days: u32) -> WriteRequest {
-        iam_values::put(&format!("{PREFIX}{tenant}"), &(generation, days))
+        iam_values::put(&format!("{PREFIX}{tenant}"), &RetentionCap { generation, days })
     }
 }
 
@@ -45,7 +53,7 @@ impl Catalog for RetentionCaps {
     fn apply_record(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
         if let Some(name) = record.key.as_str().strip_prefix(PREFIX)
             && let Ok(tenant) = name.parse::<Tenant>()
-            && let Some(cap) = iam_values::decode::<(Hlc, u32)>(row)?
+            && let Some(cap) = iam_values::decode::<RetentionCap>(row)?
         {
             self.0.lock().insert(tenant, cap);
         }

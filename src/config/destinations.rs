@@ -17,7 +17,7 @@ use crate::config::error::{ConfigError, FieldError};
 use crate::config::options::DAY_MS;
 use crate::config::source::Source;
 use crate::config::types::RegionConfig;
-use crate::model::ids::{BackupName, Namespace, PlacementName, RegionId, SinkName};
+use crate::model::ids::{BackupName, Namespace, PlacementName, RegionId, SinkName, Tenant};
 
 /// The place where a backup is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Display)]
@@ -178,6 +178,13 @@ impl SinkConfig {
                 .iter()
                 .any(|allowed| allowed == "*" || allowed == tenant.as_str())
         })
+    }
+
+    /// Returns whether the sink names a tenant or one of its namespaces.
+    #[must_use]
+    pub fn names_tenant(&self, tenant: Tenant) -> bool {
+        self.tenants.iter().any(|name| name == tenant.as_str())
+            || self.namespaces.iter().any(|name| name.tenant() == Some(tenant))
     }
 
     /// Returns the ARN by which notification configurations refer to the sink.

@@ -302,7 +302,7 @@ impl AccessKeys {
         Ok(())
     }
 
-    /// Revokes every access key of a tenant that this region has received.
+    /// Revokes every access key of a tenant that this region has received, and retires its name.
     pub(crate) async fn revoke_tenant(&self, tenant: Tenant) -> Result<(), RegionError> {
         let scope = PartitionScope::Partition(SYSTEM_PARTITION);
         self.replicas.catch_up_with_region(scope).await?;
@@ -315,7 +315,7 @@ impl AccessKeys {
                 self.revoke(&admin, id).await?;
             }
         }
-        Ok(())
+        Box::pin(self.retire_name(tenant)).await
     }
 
     /// Starts the workers that restore key records and fetch the keys of identity providers. Does

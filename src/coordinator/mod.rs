@@ -82,6 +82,7 @@ pub(crate) mod sessions;
 pub(crate) mod settings;
 pub(crate) mod settings_store;
 pub(crate) mod staleness;
+mod tenant_names;
 pub(crate) mod upgrades;
 pub(crate) mod usage;
 pub(crate) mod writer;

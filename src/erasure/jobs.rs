@@ -17,7 +17,7 @@ use crate::model::erasure::{
 };
 use crate::model::errors::RegionError;
 use crate::model::hlc::Hlc;
-use crate::model::ids::{RegionId, Tenant};
+use crate::model::ids::{Namespace, RegionId, Tenant};
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -80,7 +80,7 @@ pub(crate) struct Erasures {
 
 impl Erasures {
     /// Durably records an erasure of `scope`. The caller must have checked the client's access.
-    pub(crate) async fn request(&self, scope: Scope) -> Result<ErasureView, RegionError> {
+    pub(crate) async fn request(&self, scope: Scope, admin: &Grant) -> Result<ErasureView, RegionError> {
         if !self.records.is_active() {
             return Err(RegionError::unavailable(
                 "this region is not an active member of the cluster, so nothing was changed: use another region",
@@ -89,16 +89,16 @@ impl Erasures {
         self.check_engine(&scope)?;
         self.writer.namespaces.check_no_object_lock(&scope.namespace)?;
         let vectors = self.writer.settled_vectors().await?;
-        let dropped = self.dropped_through(scope.namespace.tenant());
-        check_limits(&self.records.pending()?.erasures, &scope, dropped)?;
+        let dropped = self.dropped_through(admin.tenant);
+        check_limits(&self.records.pending()?.erasures, admin.tenant, dropped)?;
         let id = ErasureId::new(self.clock.now(), self.entropy.next_u64());
         self.start(id, scope, vectors).await
     }
 
     /// Returns the highest ID that an erasure of a tenant's predecessors can have.
     fn dropped_through(&self, tenant: Option<Tenant>) -> Option<ErasureId> {
-        let generation = self.writer.namespaces.tenant_generation(tenant?);
-        (generation != Hlc::ZERO).then(|| ErasureId::new(generation.wall(), u64::MAX))
+        let start = self.writer.namespaces.tenant_start(tenant?);
+        (start != Hlc::ZERO).then(|| ErasureId::new(start.wall(), u64::MAX))
     }
 
     /// Returns whether an erasure may concern a predecessor of the admin's tenant. A repeat does not
@@ -361,8 +361,15 @@ impl Erasures {
     }
 }
 
-fn check_limits(pending: &[Erasure], scope: &Scope, dropped: Option<ErasureId>) -> Result<(), RegionError> {
-    let tenant = scope.namespace.whole_tenant();
+/// Checks that `requester` may add an erasure. One tenant's share is reserved for cluster admins.
+fn check_limits(
+    pending: &[Erasure],
+    requester: Option<Tenant>,
+    dropped: Option<ErasureId>,
+) -> Result<(), RegionError> {
+    let tenant = requester.map(Namespace::for_tenant);
+    let cluster_max =
+        limits::ERASURES_PENDING_MAX - requester.map_or(0, |_| limits::TENANT_ERASURES_PENDING_MAX);
     let is_of_tenant = |erasure: &&Erasure| {
         tenant.is_some() && Some(erasure.id) > dropped && erasure.job.scope.namespace.whole_tenant() == tenant
     };
@@ -373,8 +380,8 @@ fn check_limits(pending: &[Erasure], scope: &Scope, dropped: Option<ErasureId>) 
         .all(|erasure| erasure.job.scope.namespace.whole_tenant() != tenant);
     let (holder, limit) = if of_tenant >= limits::TENANT_ERASURES_PENDING_MAX {
         ("tenant", limits::TENANT_ERASURES_PENDING_MAX)
-    } else if pending.len() >= limits::ERASURES_PENDING_MAX && !is_guaranteed {
-        ("cluster", limits::ERASURES_PENDING_MAX)
+    } else if pending.len() >= cluster_max && !is_guaranteed {
+        ("cluster", cluster_max)
     } else {
         return Ok(());
     };

@@ -37,6 +37,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<backup::manifest::Reference>();
     sampler.add::<backup::manifest::Root>();
     sampler.add::<catalog::dns_drains::DnsDrain>();
+    sampler.add::<catalog::retention_caps::RetentionCap>();
+    sampler.add::<catalog::tenant_names::TenantName>();
     sampler.add::<cli::recovery_secrets::RecoverySecrets>();
     sampler.add::<coordinator::departure_survey::UnshippedRange>();
     sampler.add::<coordinator::elections::Candidate>();

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use crate::model::hlc::Hlc;
-use crate::model::ids::Namespace;
+use crate::model::ids::{Namespace, Tenant};
 use crate::model::object::ObjectValue;
 use crate::model::record::RowId;
 use crate::model::request::{Operation, Precondition, WriteRequest};
@@ -38,6 +38,15 @@ impl Generations {
                 .retain(|other, dropped| !other.starts_with(name) || *dropped > generation);
         }
         self.0.insert(name.to_owned(), generation);
+    }
+
+    /// Returns the tenants that were ever dropped.
+    #[must_use]
+    pub fn tenants(&self) -> Vec<Tenant> {
+        self.0
+            .keys()
+            .filter_map(|name| name.strip_suffix('/')?.parse().ok())
+            .collect()
     }
 
     /// Returns whether nothing was ever dropped.

@@ -4,15 +4,18 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
+use crate::harness::Region;
 use crate::harness::tenants::{Key, Tenants, expect};
 
 /// Drops the tenant `victim`, and returns an admin key of its successor.
 async fn reuse_name(tenants: &Tenants) -> Key {
     let node = tenants.cluster.us();
     node.call("DELETE", "/v1/data/victim%2F", "").await.expect(204);
-    let created = node
-        .call("POST", "/v1/cluster/keys?name=new&role=admin&tenant=victim", "")
-        .await;
+    create_key(node).await
+}
+
+async fn create_key(node: &Region) -> Key {
+    let created = node.call("POST", CREATE_KEY, "").await;
     let created = created.expect(201).json();
     Key {
         id: created["id"].as_str().unwrap().to_owned(),
@@ -138,4 +141,79 @@ async fn operators_allow_and_cap_object_lock() {
     put(200, "/a?legal-hold=", &hold.replace("ON", "OFF")).await;
     put(403, "/a?legal-hold=", hold).await;
     put(403, "/b", "x").await;
+    let form = format!("{}x\r\n--x--\r\n", tenants.attacker.form_fields("attacker"));
+    let headers = "Content-Type: multipart/form-data; boundary=x\r\n";
+    let text = expect(403, tenants.s3, "POST /attacker", headers, form.as_bytes()).await;
+    assert!(text.contains("Object Lock"), "{text}");
+}
+
+const CREATE_KEY: &str = "/v1/cluster/keys?name=new&role=admin&tenant=victim";
+
+#[tokio::test]
+async fn successor_inherits_no_usage_or_late_erasures() {
+    let tenants = Tenants::start(1, 1, "").await;
+    let node = tenants.cluster.us();
+    expect(
+        200,
+        tenants.s3,
+        &tenants.victim.presign("PUT /victim/a"),
+        "",
+        b"x",
+    )
+    .await;
+    node.call("DELETE", "/v1/data/victim%2F", "").await.expect(204);
+    node.call(
+        "POST",
+        "/v1/cluster/erasures?namespace=victim/users&key=canary",
+        "",
+    )
+    .await
+    .expect(202);
+    node.call("PUT", "/v1/data/victim%2F", r#"{"quota_records": 1}"#)
+        .await
+        .expect(200);
+    let new = create_key(node).await.bearer();
+    expect(
+        200,
+        tenants.http,
+        "POST /v1/data/shop/counters/k",
+        &new,
+        br#"{"add": 1}"#,
+    )
+    .await;
+    let text = expect(200, tenants.http, "GET /v1/cluster/erasures", &new, b"").await;
+    assert!(!text.contains("canary"), "{text}");
+}
+
+#[tokio::test]
+async fn configured_name_cannot_be_reused() {
+    let sink = "[[sink]]\nname = 'hook'\nurl = 'http://127.0.0.1:1/'\ntenants = ['victim']\n";
+    let rule = "[[oidc]]\nname = 'idp'\nissuer = 'http://127.0.0.1:1'\naudiences = ['atoll']\n\
+                [[oidc.rule]]\nclaims = { sub = 'ann' }\nrole = 'reader'\ntenant = 'victim'\n";
+    for tables in [sink, rule] {
+        let tenants = Tenants::start(1, 1, tables).await;
+        let node = tenants.cluster.us();
+        node.call("DELETE", "/v1/data/victim%2F", "").await.expect(204);
+        let text = node.call("POST", CREATE_KEY, "").await.expect(409).text();
+        assert!(text.contains("regions.toml"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn key_from_a_region_that_missed_the_drop_is_invalid() {
+    let tenants = Tenants::start(2, 1, "").await;
+    let us = tenants.cluster.us();
+    let eu = tenants.cluster.eu();
+    eu.stop().await;
+    us.call("DELETE", "/v1/data/victim%2F", "").await.expect(204);
+    let text = us.call("POST", CREATE_KEY, "").await.expect(409).text();
+    assert!(text.contains("has not confirmed the drop"), "{text}");
+    us.stop().await;
+    eu.start().await;
+    let late = create_key(eu).await;
+    us.start().await;
+    tenants.cluster.linked().await;
+    let new = create_key(us).await;
+    expect(200, tenants.http, "GET /v1/data", &new.bearer(), b"").await;
+    expect(401, tenants.http, "GET /v1/data", &late.bearer(), b"").await;
 }

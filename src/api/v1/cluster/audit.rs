@@ -84,7 +84,7 @@ pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
     let permit = timeout(api.settings.write_timeout, admission.acquire(Queue::Scans)).await;
     let permit = permit.map_err(|_| Queue::Scans.exhausted())?;
     let access = Arc::clone(&api.security.access);
-    let dropped_at = tenant.map(|tenant| format_wall_time(api.namespaces.tenant_generation(tenant).wall()));
+    let dropped_at = tenant.map(|tenant| format_wall_time(api.namespaces.tenant_start(tenant).wall()));
     let reading = BlockingWork::Threads.run(move || {
         // The scan continues if the client disconnects.
         let _permit = permit;

@@ -147,7 +147,7 @@ pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResu
             return Err(locked.into());
         }
     }
-    let view = api.erasures.request(scope).await?;
+    let view = api.erasures.request(scope, &http.caller.grant).await?;
     let erasure = Erasure::from_view(view, api, http).ok_or_else(Problem::internal)?;
     Ok(responses::json_with_status(StatusCode::ACCEPTED, &erasure))
 }

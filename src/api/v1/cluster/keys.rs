@@ -16,6 +16,7 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::query::Query;
 use crate::api::state::ClusterApi;
+use crate::api::v1::cluster::tenants;
 use crate::api::v1::data;
 use crate::api::{path, responses};
 use crate::coordinator::access_keys::{AccessKeyView, ChangedAccessKey};
@@ -217,6 +218,11 @@ pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResu
     }
     grant.policies = parse_policy(http.body)?.flatten().into_iter().collect();
     let limit = parse_rate_limit(http.query)?;
+    if admin.tenant.is_none()
+        && let Some(tenant) = grant.tenant
+    {
+        Box::pin(tenants::reuse_name(api, tenant)).await?;
+    }
     let _guard = lock_tenant_keys(http).await;
     let created = api
         .access_keys

@@ -1,4 +1,4 @@
-//! The endpoint that lists tenants.
+//! The endpoint that lists tenants, and the reuse of their names.
 
 use std::collections::BTreeSet;
 
@@ -9,6 +9,8 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::ClusterApi;
+use crate::model::errors::RegionError;
+use crate::model::ids::Tenant;
 
 /// The tenants that the caller may manage.
 #[derive(Debug, Serialize, ToSchema)]
@@ -43,4 +45,26 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult
     }
     let tenants = tenants.iter().map(ToString::to_string).collect();
     Ok(responses::json(&Tenants { tenants }))
+}
+
+/// Releases the name of a dropped tenant for a new one. Does nothing unless the name is retired.
+pub(super) async fn reuse_name(api: &ClusterApi, tenant: Tenant) -> Result<(), RegionError> {
+    if !api.access_keys.is_name_retired(tenant).await? {
+        return Ok(());
+    }
+    let providers = &api.security.access.rules.providers;
+    let table = if providers.rules().any(|rule| rule.grant.tenant == Some(tenant)) {
+        "an [[oidc.rule]]"
+    } else if api.settings.sinks.iter().any(|sink| sink.names_tenant(tenant)) {
+        "a [[sink]]"
+    } else {
+        return api
+            .access_keys
+            .reuse_name(tenant, &api.inspector.executor.reader.quotas)
+            .await;
+    };
+    Err(RegionError::Conflict(format!(
+        "{table} in regions.toml still names the dropped tenant {tenant} and would apply to the new one: \
+         remove the name on all nodes and restart them, or choose another name"
+    )))
 }

@@ -84,6 +84,7 @@ const SEEDS: &[(&str, &str)] = &[
         "PUT /v1/data/shared/bounded_counters/canaryrecord",
         r#"{"value": 1}"#,
     ),
+    ("PUT /v1/cluster/kms/keys/canaryname", ""),
     ("POST /v1/cluster/keys?name=canaryname&role=reader", "{}"),
 ];
 
@@ -96,6 +97,7 @@ const CONTROLS: &[(&str, &str)] = &[
     ("GET /v1/data/{namespace}/consumers", NAME),
     ("GET /v1/data/{namespace}/search", OBJECT_KEY),
     ("GET /v1/cluster/keys", NAME),
+    ("GET /v1/cluster/kms/keys", NAME),
     ("GET /v1/cluster/handlers", NAME),
     ("GET /v1/cluster/audit/entries", OBJECT_KEY),
     ("GET /v1/cluster/erasures/{erasure}", OBJECT_KEY),

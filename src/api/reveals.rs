@@ -193,14 +193,18 @@ impl<'a> Viewer<'a> {
         )
     }
 
+    /// Returns whether the caller is exempt from a bucket's policy. A tenant must not be able to
+    /// hide entries from the cluster's administrators.
+    pub(crate) fn is_exempt(&self, bucket: &Namespace) -> bool {
+        self.is_administrative
+            && (self.principal == Principal::Operator || self.grant.tenant != bucket.tenant())
+    }
+
     /// Returns whether the grant covers the namespace and no policy applies.
     fn is_unrestricted(&self, namespace: &Namespace) -> bool {
-        // A tenant's bucket policy must not hide entries from the cluster's administrators.
-        let is_exempt = self.is_administrative
-            && (self.principal == Principal::Operator || self.grant.tenant != namespace.tenant());
         self.grant.name_of(namespace).is_some()
             && self.grant.policies.is_empty()
-            && (is_exempt || self.authorizer.namespaces.policy(namespace).is_none())
+            && (self.is_exempt(namespace) || self.authorizer.namespaces.policy(namespace).is_none())
     }
 
     fn allows_listing(

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::api::placements::Residency;
+use crate::api::placements::{EngineRouter, Residency};
 use crate::api::relay::Relay;
 use crate::api::v1::auth::throttle::SignInThrottle;
 use crate::auth::audit::AuditLog;
@@ -118,6 +118,7 @@ pub(crate) struct DataApi {
 
 /// State of the `/v1/cluster` handlers.
 pub(crate) struct ClusterApi {
+    pub(crate) engines: Arc<EngineRouter>,
     pub(crate) scope: EngineScope,
     pub(crate) identity: NodeIdentity,
     pub(crate) settings: Arc<ApiSettings>,

@@ -4,7 +4,7 @@
 //! Objects are expired by the bucket's home region, and uploads by the region that stores their
 //! records. Within that region, each partition leader handles its keys.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::model::bucket::{
 };
 use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
-use crate::model::ids::Namespace;
+use crate::model::ids::{Namespace, Tenant};
 use crate::model::lifecycle::{
     Candidate, Day, ExpiredKind, Rule, TransitionMinimum, VersionScanState, common_rule_prefix,
     is_upload_expired,
@@ -45,6 +45,8 @@ pub(crate) type ParseRules = fn(&str) -> Option<Vec<Rule>>;
 /// Progress of a lifecycle scan through one bucket.
 struct Walk {
     bucket: Namespace,
+    /// The time at which the rules are evaluated.
+    now: WallTime,
     /// Whether the scan has finished the uploads and moved on to objects.
     is_at_objects: bool,
     after: Option<ObjectPosition>,
@@ -56,9 +58,10 @@ struct Walk {
 }
 
 impl Walk {
-    fn new(bucket: Namespace) -> Self {
+    fn new(bucket: Namespace, now: WallTime) -> Self {
         Self {
             bucket,
+            now,
             is_at_objects: false,
             after: None,
             previous: None,
@@ -96,6 +99,48 @@ impl Walk {
     }
 }
 
+/// The unfinished walks. Tenants take turns, and so do the buckets of each tenant.
+#[derive(Default)]
+struct Walks {
+    by_tenant: BTreeMap<Option<Tenant>, VecDeque<Walk>>,
+    /// The tenants that have walks, in the order of their turns.
+    turns: VecDeque<Option<Tenant>>,
+    /// Number of walks started so far.
+    started: u64,
+}
+
+impl Walks {
+    /// Starts a walk of each bucket that has no unfinished walk.
+    fn start(&mut self, buckets: Vec<Namespace>, now: WallTime) {
+        let unfinished = self.by_tenant.values().flatten();
+        let mut walking: BTreeSet<Namespace> = unfinished.map(|walk| walk.bucket.clone()).collect();
+        for bucket in buckets {
+            if walking.insert(bucket.clone()) {
+                self.started += 1;
+                self.push(Walk::new(bucket, now));
+            }
+        }
+    }
+
+    fn push(&mut self, walk: Walk) {
+        let tenant = walk.bucket.tenant();
+        let queue = self.by_tenant.entry(tenant).or_default();
+        if queue.is_empty() {
+            self.turns.push_back(tenant);
+        }
+        queue.push_back(walk);
+    }
+
+    fn pop(&mut self) -> Option<Walk> {
+        let tenant = self.turns.pop_front()?;
+        let queue = self.by_tenant.get_mut(&tenant)?;
+        if queue.len() > 1 {
+            self.turns.push_back(tenant);
+        }
+        queue.pop_front()
+    }
+}
+
 /// Applies lifecycle rules to the partitions that this node leads.
 pub(crate) struct Lifecycle {
     pub(crate) identity: NodeIdentity,
@@ -121,7 +166,10 @@ impl Lifecycle {
 
     async fn run(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
         // Deleted buckets are included because they may still have uploads.
-        self.expire(self.namespaces.configured(), &activity).await
+        let buckets = self.namespaces.configured();
+        let interval = Some(self.options.lifecycle_interval);
+        let on_progress = |done, total| activity.set_progress(done, Some(total));
+        self.scan(buckets, self.clock.passed_time(), interval, on_progress).await
     }
 
     /// Applies the lifecycle rules of `buckets` at the current time.
@@ -133,8 +181,7 @@ impl Lifecycle {
         self.expire_at(buckets, now, on_progress).await
     }
 
-    /// Scans `buckets` round-robin, one listing page at a time, so that a large bucket does not
-    /// delay the other buckets. `on_progress` receives the numbers of finished and total buckets.
+    /// Scans each of `buckets` once. `on_progress` receives the numbers of finished and total buckets.
     ///
     /// # Errors
     /// Scans all buckets, then returns the last error. Every error is external, so that one
@@ -145,12 +192,27 @@ impl Lifecycle {
         now: WallTime,
         on_progress: impl Fn(u64, u64),
     ) -> Result<(), Failure> {
-        let (region, total) = (self.identity.region, buckets.len() as u64);
+        self.scan(buckets, now, None, on_progress).await
+    }
+
+    /// Scans one listing page at a time. Whenever `interval` elapses, all configured buckets that are
+    /// not being scanned start again, so that they do not wait for a large bucket.
+    async fn scan(
+        &self,
+        buckets: Vec<Namespace>,
+        now: WallTime,
+        interval: Option<Duration>,
+        on_progress: impl Fn(u64, u64),
+    ) -> Result<(), Failure> {
+        let region = self.identity.region;
         let mut last_error: Option<String> = None;
-        let mut walks: VecDeque<Walk> = buckets.into_iter().map(Walk::new).collect();
-        while let Some(mut walk) = walks.pop_front() {
+        let mut finished = 0;
+        let mut round_started = Instant::now();
+        let mut walks = Walks::default();
+        walks.start(buckets, now);
+        while let Some(mut walk) = walks.pop() {
             let started = Instant::now();
-            let has_more = match self.scan_next_page(&mut walk, now).await {
+            let has_more = match self.scan_next_page(&mut walk).await {
                 Ok(has_more) => has_more,
                 Err(_) if self.admissions.is_stopping() => return Ok(()),
                 Err(error) => {
@@ -162,12 +224,17 @@ impl Lifecycle {
                 }
             };
             if has_more {
-                walks.push_back(walk);
+                walks.push(walk);
             } else if walk.expired_counts.iter().any(|count| *count > 0) {
                 let [objects, old_versions, delete_markers, uploads] = walk.expired_counts;
                 tracing::info!(%region, bucket = %walk.bucket, objects, old_versions, delete_markers, uploads, "applied lifecycle expirations to the bucket");
             }
-            on_progress(total - walks.len() as u64, total);
+            finished += u64::from(!has_more);
+            if finished < walks.started && interval.is_some_and(|interval| round_started.elapsed() >= interval) {
+                round_started = Instant::now();
+                walks.start(self.namespaces.configured(), self.clock.passed_time());
+            }
+            on_progress(finished, walks.started);
             Throttle::HALF.pause(started).await;
         }
         last_error.map(external).map_or(Ok(()), Err)
@@ -191,7 +258,7 @@ impl Lifecycle {
 
     /// Applies lifecycle rules to the next page of a bucket's listing. Covers only the partitions
     /// that this node leads. Returns whether more pages remain.
-    async fn scan_next_page(&self, walk: &mut Walk, now: WallTime) -> Result<bool, RegionError> {
+    async fn scan_next_page(&self, walk: &mut Walk) -> Result<bool, RegionError> {
         // Reload the settings for each page, because they can change during the scan.
         let config = self.namespaces.get(&walk.bucket);
         let is_home = config.home_region == Some(self.identity.region);
@@ -226,7 +293,7 @@ impl Lifecycle {
             minimum,
             settings: config.bucket.as_deref(),
             is_up_to_date,
-            now,
+            now: walk.now,
         };
         match self.expire_page(walk, &page, expiry).await {
             // The rules may be different now. The next pass starts over with the new ones.
@@ -320,5 +387,31 @@ impl Lifecycle {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn buckets(names: &[&str]) -> Vec<Namespace> {
+        names.iter().map(|name| name.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn tenants_take_turns_and_finished_buckets_restart_during_a_long_walk() {
+        let all = buckets(&["acme/one", "acme/two", "acme/three", "globex/one"]);
+        let mut walks = Walks::default();
+        for (round, large) in [(1, "acme/one"), (2, "acme/two")] {
+            walks.start(all.clone(), WallTime::from_millis(round));
+            let unfinished = walks.pop().unwrap();
+            assert_eq!(unfinished.bucket, buckets(&[large])[0]);
+            assert_eq!(unfinished.now, WallTime::from_millis(1));
+            walks.push(unfinished);
+            let small = walks.pop().unwrap();
+            assert_eq!(small.bucket, all[3]);
+            assert_eq!(small.now, WallTime::from_millis(round));
+        }
+        assert_eq!(std::iter::from_fn(|| walks.pop()).count(), 3);
     }
 }

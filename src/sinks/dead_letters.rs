@@ -195,7 +195,8 @@ impl Sinks {
     }
 
     /// Sends dead letters again, in order, and deletes those that are accepted. Returns the results
-    /// of as many letters as fit in one request.
+    /// of as many letters as fit in one request. Once the destination is unavailable for a tenant,
+    /// that tenant's remaining letters fail without being sent.
     pub(crate) async fn replay(
         &self,
         sink: SinkName,
@@ -203,7 +204,16 @@ impl Sinks {
     ) -> Result<Vec<Result<(), String>>, RegionError> {
         let (config, started) = (self.config(sink)?, Instant::now());
         let (mut destinations, mut results) = (BTreeMap::new(), Vec::new());
+        let mut unavailable: BTreeMap<(RegionId, Option<Tenant>), String> = BTreeMap::new();
         for letter in letters {
+            let tenant = letter.event.as_ref().and_then(|event| event.row.record.namespace.tenant());
+            if letter.event.is_some() && let Some(reason) = unavailable.get(&(letter.region, tenant)) {
+                results.push(Err(reason.clone()));
+                continue;
+            }
+            if !results.is_empty() && started.elapsed() > REPLAY_TIME_MAX {
+                break;
+            }
             let destination = destinations
                 .entry(letter.region)
                 .or_insert_with(|| Destination::new(config.clone(), letter.region));
@@ -215,16 +225,13 @@ impl Sinks {
                         kind: FailureKind::Unavailable,
                         reason,
                     }) => {
-                        return Err(RegionError::unavailable(format!(
-                            "sink {sink} is unavailable ({reason}): replay again later"
-                        )));
+                        let reason = format!("sink {sink} is unavailable ({reason}): replay again later");
+                        unavailable.insert((letter.region, tenant), reason.clone());
+                        Err(reason)
                     }
                     Err(error) => Err(error.reason),
                 },
             });
-            if started.elapsed() > REPLAY_TIME_MAX {
-                break;
-            }
         }
         Ok(results)
     }

@@ -29,6 +29,7 @@ use crate::api::problem::Problem;
 use crate::api::{ApiService, Apis, dispatch, s3};
 use crate::coordinator::proxied::member::BucketAccess;
 use crate::coordinator::proxied::record::Recorder;
+use crate::catalog::authorizer::Authorizer;
 use crate::model::binding::{Binding, Location};
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
@@ -128,6 +129,18 @@ impl EngineRouter {
             Some(name) => global.placements.read().get(&name).cloned(),
             None => Some(ApiService(global)),
         }
+    }
+
+    /// Returns the authorizer that has a bucket's policy, or `None` if this node lacks the policy.
+    pub(super) fn authorizer_of(&self, bucket: &Namespace) -> Option<Arc<Authorizer>> {
+        let location = match self.residency.binding(bucket)? {
+            Binding::Global => None,
+            Binding::Placed(name) => Some(name),
+            Binding::Changing { .. } => return None,
+        };
+        let engine = self.running(location)?;
+        let authorizer = Arc::clone(&engine.0.native.security.authorizer);
+        authorizer.groups.holds(SYSTEM_PARTITION).then_some(authorizer)
     }
 
     /// Returns the engine of a namespace. `resolve` is called repeatedly, because the owner of a

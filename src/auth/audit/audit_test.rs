@@ -337,3 +337,28 @@ async fn panic_fails_one_batch_and_keeps_the_log_intact() {
     let report = fixture.verify(&[log.head().await.unwrap()]);
     assert_eq!((report.lines, report.findings.len()), (2, 0), "{report:?}");
 }
+
+#[test]
+fn floods_on_a_slow_disk_do_not_drop_the_entries_of_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_resume, stalled) = std::sync::mpsc::channel::<()>();
+    let has_space = Box::new(move || stalled.recv().is_ok());
+    let log = AuditLog::start(dir.path(), "us-east-1".parse().unwrap(), has_space).unwrap();
+    let record = |who: &str, tenant: Option<&str>| {
+        let request = Call {
+            who: who.to_owned(),
+            tenant: tenant.map(|name| name.parse().unwrap()),
+            ..call("register.get", "shop/k")
+        };
+        log.record_optional(NOON, request, 200);
+    };
+    for _ in 0..limits::AUDIT_LINES_QUEUED_MAX {
+        record("anonymous", None);
+        record("key", Some("hostile"));
+    }
+    let dropped = log.dropped();
+    assert_ne!(dropped, 0);
+    record("key", Some("victim"));
+    record("operator", None);
+    assert_eq!(log.dropped(), dropped);
+}

@@ -32,7 +32,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::supervision::{ThreadExit, spawn_thread};
-use throttle::Throttle;
+use throttle::{QueueShares, Throttle};
 use writer::{AuditPriority, Entry, Message, Writer};
 
 pub use line::{Call, Line};
@@ -70,6 +70,7 @@ pub struct AuditLog {
     shared: Arc<Shared>,
     messages: mpsc::Sender<Message>,
     throttle: Mutex<Throttle>,
+    queue_shares: Mutex<QueueShares>,
     exit: ThreadExit,
 }
 
@@ -143,6 +144,7 @@ impl AuditLog {
             shared,
             messages,
             throttle: Mutex::default(),
+            queue_shares: Mutex::default(),
             exit,
         })
     }
@@ -205,7 +207,11 @@ impl AuditLog {
 
     /// Records a completed request on a best-effort basis.
     pub fn record_optional(&self, now: WallTime, call: Call, status: u16) {
-        self.try_send(entry(now, call, status.to_string(), AuditPriority::Optional));
+        if self.queue_shares.lock().admit(&call, self.messages.capacity()) {
+            self.try_send(entry(now, call, status.to_string(), AuditPriority::Optional));
+        } else {
+            self.shared.dropped.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Records a rejected request, or another event that clients can trigger at will. The event is

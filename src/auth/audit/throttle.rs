@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crate::auth::audit::line::Call;
 use crate::model::access::{AccessKeyId, UserId};
 use crate::model::hlc::WallTime;
 use crate::model::ids::Tenant;
@@ -85,6 +86,31 @@ impl Throttle {
             *sources.entry(source).or_default() += 1;
         }
         is_admitted
+    }
+}
+
+/// Divides the second half of the writer's queue among tenants, so that a flood of requests drops
+/// only its own entries. Anonymous clients have a separate share.
+#[derive(Debug, Default)]
+pub(super) struct QueueShares(BTreeMap<Group, usize>);
+
+impl QueueShares {
+    /// Returns whether an entry may join a queue that has room for `free` entries.
+    pub(super) fn admit(&mut self, call: &Call, free: usize) -> bool {
+        let half = limits::AUDIT_LINES_QUEUED_MAX / 2;
+        if free > half {
+            self.0.clear();
+            return true;
+        }
+        let group = if call.who == "anonymous" {
+            Group::Anonymous
+        } else {
+            Group::Authenticated(call.tenant)
+        };
+        let offered = self.0.entry(group).or_default();
+        *offered += 1;
+        // A quarter, as in the resource pools.
+        *offered <= half / 4
     }
 }
 

@@ -95,6 +95,7 @@ pub(crate) fn build(
         feeds: Arc::clone(&consumers.feeds),
     };
     let cluster = ClusterApi {
+        engines: Arc::clone(&engines),
         scope: node.scope.clone(),
         identity: node.identity,
         settings: Arc::clone(&settings),

@@ -107,9 +107,8 @@ pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
             withhold_keys(&mut line.call);
         }
     }
-    let viewer = Viewer::new(&api.security.authorizer, http);
     for line in &mut lines {
-        apply_bucket_policy(&viewer, line)?;
+        apply_bucket_policy(api, http, line)?;
     }
     let response = responses::json(&AuditEntries {
         enabled: true,
@@ -133,19 +132,29 @@ fn is_of_predecessor(access: &AccessCatalog, line: &Line, dropped_at: &str) -> b
 }
 
 /// Removes the keys from an entry about a bucket that the caller may not list.
-fn apply_bucket_policy(viewer: &Viewer<'_>, line: &mut Line) -> Result<(), Problem> {
+fn apply_bucket_policy(api: &ClusterApi, http: &HttpRequest<'_>, line: &mut Line) -> Result<(), Problem> {
     let call = &mut line.call;
     let first = call.resource.split('/').next().unwrap_or_default();
     // S3 entries include unknown parameters, so a parameter never overrides the resource.
     let parameter = call.parameters.get("namespace").filter(|_| first.is_empty());
     let name = parameter.map_or(first, String::as_str);
     if let Ok(bucket) = Namespace::new(call.tenant, name)
-        && !viewer.may_list(&bucket)?
+        && !may_list(api, http, &bucket)?
     {
         call.resource = first.to_owned();
         call.parameters.retain(|name, _| name == "namespace");
     }
     Ok(())
+}
+
+/// Checks the policy in the bucket's engine, because all engines share the audit log. An unavailable
+/// policy counts as a denial.
+fn may_list(api: &ClusterApi, http: &HttpRequest<'_>, bucket: &Namespace) -> Result<bool, Problem> {
+    if let Some(authorizer) = api.engines.authorizer_of(bucket) {
+        return Viewer::new(&authorizer, http).may_list(bucket);
+    }
+    let viewer = Viewer::new(&api.security.authorizer, http);
+    Ok(viewer.is_exempt(bucket) && viewer.may_list(bucket)?)
 }
 
 /// Omits the hash of the previous line, which may belong to another tenant. Tenants also receive no

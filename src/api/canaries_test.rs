@@ -2,6 +2,7 @@
 //! names and values that occur only in a victim's data, and never in a probing request.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use crate::api::test_client::{Headers, TestResponse};
 use crate::merge::merge_test::CART;
 use crate::model::change::{ConflictPolicy, Delta, Replaces};
 use crate::model::ids::Key;
+use crate::model::object::{ObjectValue, ObjectVersion, null_version};
 use crate::model::record::{RecordId, RecordType};
 
 const ONE_REGION: &str = "
@@ -519,9 +521,21 @@ async fn no_route_reveals_conflicts_or_unshipped_writes() {
         .server
         .remote_change_to("eu-west", record, delete, false)
         .await;
+    sweep.seed("PUT /shared", b"").await;
+    sweep.seed("PUT /shared/canaryobject", VALUE.as_bytes()).await;
+    let key = Key::new(OBJECT_KEY).unwrap();
+    let object = RecordId::new("victim/shared".parse().unwrap(), RecordType::Object, key);
+    let overwrite = Delta::ObjectPut {
+        part: null_version(),
+        value: ObjectValue::Version(Arc::new(ObjectVersion::default())),
+    };
     sweep
-        .check_controls(&[("GET /v1/cluster/conflicts", VALUE)])
+        .node
+        .server
+        .remote_change_to("eu-west", object, overwrite, false)
         .await;
+    let controls = [RECORD_KEY, OBJECT_KEY, VALUE].map(|canary| ("GET /v1/cluster/conflicts", canary));
+    sweep.check_controls(&controls).await;
     let mut routes = routes_with(&["GET"]);
     routes.retain(|route| matches!(route, Route::Native(endpoint) if !endpoint.is_in_namespace()));
     sweep.attack(&routes).await;

@@ -169,7 +169,8 @@ impl Lifecycle {
         let buckets = self.namespaces.configured();
         let interval = Some(self.options.lifecycle_interval);
         let on_progress = |done, total| activity.set_progress(done, Some(total));
-        self.scan(buckets, self.clock.passed_time(), interval, on_progress).await
+        self.scan(buckets, self.clock.passed_time(), interval, on_progress)
+            .await
     }
 
     /// Applies the lifecycle rules of `buckets` at the current time.
@@ -230,7 +231,9 @@ impl Lifecycle {
                 tracing::info!(%region, bucket = %walk.bucket, objects, old_versions, delete_markers, uploads, "applied lifecycle expirations to the bucket");
             }
             finished += u64::from(!has_more);
-            if finished < walks.started && interval.is_some_and(|interval| round_started.elapsed() >= interval) {
+            if finished < walks.started
+                && interval.is_some_and(|interval| round_started.elapsed() >= interval)
+            {
                 round_started = Instant::now();
                 walks.start(self.namespaces.configured(), self.clock.passed_time());
             }

@@ -206,8 +206,13 @@ impl Sinks {
         let (mut destinations, mut results) = (BTreeMap::new(), Vec::new());
         let mut unavailable: BTreeMap<(RegionId, Option<Tenant>), String> = BTreeMap::new();
         for letter in letters {
-            let tenant = letter.event.as_ref().and_then(|event| event.row.record.namespace.tenant());
-            if letter.event.is_some() && let Some(reason) = unavailable.get(&(letter.region, tenant)) {
+            let tenant = letter
+                .event
+                .as_ref()
+                .and_then(|event| event.row.record.namespace.tenant());
+            if letter.event.is_some()
+                && let Some(reason) = unavailable.get(&(letter.region, tenant))
+            {
                 results.push(Err(reason.clone()));
                 continue;
             }

@@ -241,13 +241,19 @@ async fn only_the_regions_of_a_placement_deliver_its_events() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replay_continues_after_a_throttled_tenant() {
-    let (webhook, table) = Webhook::start("namespaces = ['acme/shop', 'globex/shop']\nmax_attempts = 1").await;
-    let cluster = TestCluster::builder().region("us", 1).tables(&table).start().await;
+    let (webhook, table) =
+        Webhook::start("namespaces = ['acme/shop', 'globex/shop']\nmax_attempts = 1").await;
+    let cluster = TestCluster::builder()
+        .region("us", 1)
+        .tables(&table)
+        .start()
+        .await;
     let node = &cluster[0];
     cluster.converge().await;
     *webhook.failure.lock() = Some(("", 422));
     for tenant in ["acme", "globex"] {
-        node.write(&format!("PUT /v1/data/{tenant}%2Fshop/registers/{tenant}"), "v").await;
+        node.write(&format!("PUT /v1/data/{tenant}%2Fshop/registers/{tenant}"), "v")
+            .await;
     }
     let call = async |target: &str| node.api(target, &[], "").await.expect(200).json();
     until(async || call(&format!("GET {DEAD_LETTERS}")).await["dead_letters"][1].is_object()).await;

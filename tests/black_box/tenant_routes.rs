@@ -123,3 +123,50 @@ async fn metrics_contain_no_names_that_belong_to_a_tenant() {
         assert!(!metrics.contains(name), "the metrics contain {name}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_denial_of_a_placed_bucket_hides_keys_in_the_audit_log() {
+    let tenants = Tenants::start(1, 1, "[audit]\ndata = true\n").await;
+    let us = tenants.cluster.us();
+    let created = us
+        .call(
+            "PUT",
+            "/v1/cluster/placements/home",
+            r#"{"regions": ["us-east"]}"#,
+        )
+        .await;
+    assert!(created.status < 300, "{}", created.text());
+    let s3 = async |status: u16, target: &str, body: &str| {
+        expect(
+            status,
+            tenants.s3,
+            &tenants.attacker.presign(target),
+            "",
+            body.as_bytes(),
+        )
+        .await
+    };
+    let location = "<CreateBucketConfiguration><LocationConstraint>home</LocationConstraint>\
+        </CreateBucketConfiguration>";
+    s3(200, "PUT /placed", location).await;
+    s3(200, "PUT /placed/salaries", "x").await;
+    let target = "GET /v1/cluster/audit/entries";
+    wait_until("the write is logged", async || {
+        let entries = call(&tenants, 200, target).await;
+        check(entries.contains("salaries"), entries)
+    })
+    .await;
+
+    let mut denial = list_denial();
+    denial["Resource"] = json!("arn:aws:s3:::placed");
+    s3(
+        204,
+        "PUT /placed?policy=",
+        &json!({"Statement": denial}).to_string(),
+    )
+    .await;
+    let entries = call(&tenants, 200, target).await;
+    assert!(!entries.contains("salaries"), "{entries}");
+    let entries = us.call("GET", "/v1/cluster/audit/entries", "").await.text();
+    assert!(entries.contains("salaries"), "{entries}");
+}

@@ -521,6 +521,13 @@ async fn no_route_reveals_conflicts_or_unshipped_writes() {
         .server
         .remote_change_to("eu-west", record, delete, false)
         .await;
+    // The other region is unreachable, so it cannot agree on the bucket's home region.
+    let home = r#"{"home_region": "us-east", "force": true}"#;
+    sweep
+        .node
+        .send_body(&sweep.node.login, "PUT /v1/data/victim%2Fshared", &[], home)
+        .await
+        .expect(200);
     sweep.seed("PUT /shared", b"").await;
     sweep.seed("PUT /shared/canaryobject", VALUE.as_bytes()).await;
     let key = Key::new(OBJECT_KEY).unwrap();

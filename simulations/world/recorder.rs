@@ -23,7 +23,7 @@ use atoll::wire::keys::{meta, raft};
 use atoll::wire::messages::{Heartbeat, Message, Rewind, RewindReason};
 use atoll::wire::namespace::{self, StoredSetting};
 use atoll::wire::raft::StoredLogId;
-use atoll::wire::values::{decode_commit, decode_partition_state};
+use atoll::wire::values::{decode_commit, decode_partition_state, is_redacted_commit};
 use parking_lot::Mutex;
 
 use super::raft_state::partition_of_key;
@@ -351,9 +351,31 @@ impl Recorder {
                 Family::Staging => self.reached("chunk of a snapshot stored"),
                 Family::Raft if is_dropped(key) => self.reached("replica dropped"),
                 Family::Meta if key == meta::split_level() => self.reached("split committed"),
+                Family::Log if is_redacted_commit(value) => self.check_redaction(site, key, value),
                 Family::Log => self.record_log_entry(site, key, value),
                 _ => {}
             }
+        }
+    }
+
+    /// Checks that a rewritten log entry differs from the original only in its placeholders.
+    fn check_redaction(&self, site: Site, key: &[u8], value: &[u8]) {
+        let (Ok(key), Ok(redacted)) = (LogKey::decode(key), decode_commit(value)) else {
+            return self.report_violation("log", format!("{site} wrote an undecodable redacted entry"));
+        };
+        let position = (site.region, key.partition, key.index);
+        let Some((_, original)) = self.state.lock().by_position.get(&position).cloned() else {
+            return;
+        };
+        let mut pairs = redacted.changes.iter().zip(&original.changes);
+        if redacted.origin != original.origin
+            || redacted.last_seq() != original.last_seq()
+            || pairs.any(|(new, old)| !new.is_redacted() && new != old)
+        {
+            self.report_violation(
+                "replicas",
+                format!("{site} redacted {original:?} to {redacted:?}"),
+            );
         }
     }
 

@@ -362,3 +362,36 @@ async fn deleted_target_gets_a_new_backup() {
     );
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redaction_keeps_the_restore_points_of_other_keys() {
+    let target = tempdir().unwrap();
+    let cluster = TestCluster::builder()
+        .region("us", 1)
+        .tables(&table(&target, WRITER))
+        .start()
+        .await;
+    let node = &cluster[0];
+    run(node, "create").await;
+    write_all_types(node, "kept", "v").await;
+    let expected = node.rows("shop").await;
+    write_all_types(node, "erased", "v").await;
+    let at = restore_point(node).await;
+    write_all_types(node, "kept", "later").await;
+    let started = node
+        .api("POST /v1/cluster/erasures?namespace=shop&key=erased", &[], "")
+        .await;
+    let id = started.expect(202).json()["id"].take();
+    let request = format!("GET /v1/cluster/erasures/{}", id.as_str().unwrap());
+    wait_until("the erasure is complete", async || {
+        run(node, "create").await;
+        let status = node.api(&request, &[], "").await.json();
+        check(status["state"] == "complete", &status)
+    })
+    .await;
+    run(node, "verify").await;
+    node.write("DELETE /v1/data/shop", "").await;
+    run(node, &format!("restore?namespace=shop&at={at}")).await;
+    assert_eq!(node.rows("shop").await, expected);
+    cluster.stop().await;
+}

@@ -1,6 +1,7 @@
 //! This node's view of the durable log consumers, which are the equivalent of PostgreSQL's
 //! replication slots (decision 0073).
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,15 +10,16 @@ use parking_lot::Mutex;
 
 use crate::catalog::iam_values;
 use crate::model::digest::DigestSum;
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Namespace, PartitionId};
+use crate::model::hlc::{Hlc, WallTime};
+use crate::model::ids::{LogIndex, Namespace, PartitionId, Tenant};
 use crate::model::partitioning::SYSTEM_PARTITION;
+use crate::model::vector::VersionVector;
 use crate::ports::store::{Family, Store};
 use crate::storage::partition::{LogTail, NextEntry, ReadError, scan};
 use crate::topology::partition_table::{PartitionTable, PartitionView};
-use crate::wire::consumer::{self, Consumer, ConsumerId};
+use crate::wire::consumer::{self, Consumer, ConsumerId, FeedUser};
 use crate::wire::keys::log::LogKey;
-use crate::wire::values::decode_commit;
+use crate::wire::values::{decode_commit, is_redacted_commit};
 
 /// The progress of a consumer in the partitions on this node.
 #[derive(Debug, Clone)]
@@ -30,6 +32,13 @@ pub(crate) struct ConsumerStatus {
     pub(crate) is_invalidated: bool,
 }
 
+/// The latest redacted changes of one namespace in one log.
+#[derive(Default)]
+struct Redacted {
+    last_index: LogIndex,
+    through: VersionVector,
+}
+
 /// Reads and caches the consumer records. Methods that return a `Result` block on disk I/O.
 pub struct ConsumerCatalog {
     store: Arc<dyn Store>,
@@ -38,6 +47,8 @@ pub struct ConsumerCatalog {
     cache: Mutex<(DigestSum, Arc<[Consumer]>)>,
     /// The result of the last [`Self::refresh_statuses`].
     statuses: Mutex<Vec<ConsumerStatus>>,
+    /// Derived from the logs, and updated when a status is computed.
+    redacted: Mutex<BTreeMap<PartitionId, BTreeMap<Namespace, Redacted>>>,
 }
 
 impl ConsumerCatalog {
@@ -105,6 +116,7 @@ impl ConsumerCatalog {
             partitions,
             cache: Mutex::default(),
             statuses: Mutex::default(),
+            redacted: Mutex::default(),
         }
     }
 
@@ -134,12 +146,69 @@ impl ConsumerCatalog {
         iam_values::get(self.store.as_ref(), consumer::UNSEALED_DEADLINE)
     }
 
-    /// Returns `false` if the namespace belongs to a tenant that has never opened a feed.
-    pub(crate) fn uses_feeds(&self, namespace: &Namespace) -> Result<bool, ReadError> {
-        let Some(key) = consumer::feed_user_key(namespace) else {
-            return Ok(true);
+    /// Returns whether a generation of a tenant has ever opened a feed.
+    pub(crate) fn uses_feeds(&self, tenant: Tenant, generation: Hlc) -> Result<bool, ReadError> {
+        let key = FeedUser { tenant, generation }.key();
+        Ok(iam_values::get::<FeedUser>(self.store.as_ref(), &key)?.is_some())
+    }
+
+    pub(crate) fn feed_users(&self) -> Result<Vec<FeedUser>, ReadError> {
+        iam_values::all(self.store.as_ref(), consumer::FEED_USER_PREFIX)
+    }
+
+    /// Returns whether a consumer needs a redacted change. A sink stores a gap notice instead.
+    fn needs_redacted(
+        &self,
+        consumer: &Consumer,
+        partition: PartitionId,
+        view: &PartitionView,
+    ) -> Result<bool, ReadError> {
+        let followed = match &consumer.id {
+            ConsumerId::Feed(namespace, _) => Some(namespace.with_generation(consumer.cursor.generation)),
+            ConsumerId::Backup(_) => None,
+            ConsumerId::Sink(..) => return Ok(false),
         };
-        Ok(iam_values::get::<WallTime>(self.store.as_ref(), &key)?.is_some())
+        let mut partitions = self.redacted.lock();
+        let namespaces = partitions.entry(partition).or_default();
+        self.find_redacted(partition, namespaces)?;
+        namespaces.retain(|_, redacted| redacted.last_index >= view.first_index);
+        let position = view
+            .lineage
+            .expand(&consumer.cursor.position[usize::from(partition.0)]);
+        let is_unread = |redacted: &Redacted| !position.covers_all(&redacted.through);
+        Ok(match followed {
+            Some(namespace) => namespaces.get(&namespace).is_some_and(is_unread),
+            None => namespaces.values().any(is_unread),
+        })
+    }
+
+    /// Adds the changes that were redacted in a log since the previous call.
+    fn find_redacted(
+        &self,
+        partition: PartitionId,
+        namespaces: &mut BTreeMap<Namespace, Redacted>,
+    ) -> Result<(), ReadError> {
+        let Some(entries) = self.partitions.take_rewritten(partition) else {
+            return Ok(());
+        };
+        let range = LogKey::range(partition, entries.start, entries.end);
+        let scanned = scan(self.store.as_ref(), Family::Log, &range, |key, bytes| {
+            if !is_redacted_commit(bytes) {
+                return Ok(ControlFlow::Continue(()));
+            }
+            let index = LogKey::decode(key)?.index;
+            let commit = decode_commit(bytes)?;
+            for (change, seq) in commit.changes.iter().zip(commit.first_seq..) {
+                if change.is_redacted() {
+                    let redacted = namespaces.entry(change.record.namespace.clone()).or_default();
+                    redacted.last_index = redacted.last_index.max(index);
+                    let last = seq.max(redacted.through.get(&commit.origin));
+                    redacted.through.advance(commit.origin, last);
+                }
+            }
+            Ok(ControlFlow::Continue(()))
+        });
+        scanned.inspect_err(|_| self.partitions.mark_rewritten(partition, entries))
     }
 
     /// Returns the first entry of a partition's log that a consumer has not read.
@@ -168,7 +237,10 @@ impl ConsumerCatalog {
             let end = view.applied_index.next().0;
             let entry_bytes = view.log_bytes / end.saturating_sub(view.first_index.0).max(1);
             match self.next_entry(consumer, partition, &view)? {
-                NextEntry::At(index) => retained_bytes += end.saturating_sub(index.0) * entry_bytes,
+                NextEntry::At(index) => {
+                    retained_bytes += end.saturating_sub(index.0) * entry_bytes;
+                    is_invalidated |= self.needs_redacted(consumer, partition, &view)?;
+                }
                 NextEntry::Gap => is_invalidated = true,
                 NextEntry::End => {}
             }

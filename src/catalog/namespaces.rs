@@ -135,6 +135,17 @@ impl NamespaceCatalog {
         read(entry.map_or(&self.defaults, |entry| &entry.configuration))
     }
 
+    /// Returns the smallest byte quota of any tenant.
+    pub fn tenant_quota_bytes_min(&self) -> Option<u64> {
+        let configured = self.global.as_deref().unwrap_or(self).configured.read();
+        let tenants = configured
+            .iter()
+            .filter(|(namespace, _)| namespace.is_whole_tenant());
+        tenants
+            .filter_map(|(_, entry)| entry.configuration.quota.bytes)
+            .min()
+    }
+
     /// Returns the location of a namespace. Only the global engine's catalog has bindings.
     pub fn binding(&self, namespace: &Namespace) -> Binding {
         match namespace.is_whole_tenant() {

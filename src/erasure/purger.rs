@@ -144,6 +144,8 @@ impl Purger {
         };
         let stage = erasure.stage(self.records.identity.node);
         if stage == Stage::Cleared && !erasure.have_reached(&self.records.nodes(), Stage::Cleared) {
+            // This node may now lead a partition that it did not store before. Its followers wait for it.
+            Box::pin(self.clear_logs(&erasure.job, &barriers, round)).await?;
             return Ok(false);
         }
         let started = self.chunks.quarantine.now();
@@ -276,6 +278,11 @@ impl Purger {
                 is_clear &= !has_logged(self.store(), partition, barrier)?;
                 continue;
             }
+            // The log of a partition that moves to this node must be checked once it has arrived.
+            if !read_position(self.store(), partition)?.vector.covers_all(barrier) {
+                round.unredacted.remove(&partition);
+                continue;
+            }
             let selection = Selection {
                 partition,
                 scope: job.scope.clone(),
@@ -296,7 +303,11 @@ impl Purger {
     fn awaited_readers(&self, job: &Job, waited: Duration) -> Result<Readers, Failure> {
         let now = self.clock.passed_time();
         let consumers = &self.redactor.consumers;
-        let has_feeds = consumers.feed_lease()? > now && consumers.uses_feeds(&job.scope.namespace)?;
+        let uses_feeds = match job.scope.namespace.tenant() {
+            Some(tenant) => consumers.uses_feeds(tenant, self.namespaces.tenant_generation(tenant))?,
+            None => true,
+        };
+        let has_feeds = uses_feeds && consumers.feed_lease()? > now;
         let grace = if has_feeds {
             RETENTION_DURING_ERASURE
         } else {

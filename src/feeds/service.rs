@@ -24,7 +24,7 @@ use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementId;
 use crate::model::vector::VersionVector;
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
-use crate::wire::consumer::{self, Consumer, ConsumerId};
+use crate::wire::consumer::{self, Consumer, ConsumerId, FeedUser};
 
 /// Interval at which resolved timestamps advance.
 const FRONTIER_INTERVAL: Duration = Duration::from_millis(500);
@@ -97,19 +97,43 @@ impl Feeds {
                     .map_err(external)?;
             }
         }
+        Box::pin(self.unregister_dropped_tenants())
+            .await
+            .map_err(external)
+    }
+
+    async fn unregister_dropped_tenants(&self) -> Result<(), RegionError> {
+        if !self.log.groups.leads(SYSTEM_PARTITION) {
+            return Ok(());
+        }
+        let consumers = Arc::clone(&self.consumers);
+        let users = self
+            .log
+            .database
+            .blocking
+            .run(move || consumers.feed_users())
+            .await??;
+        for user in users {
+            if user.generation < self.namespaces.tenant_generation(user.tenant) {
+                self.iam.write_all(vec![iam_values::delete(&user.key())]).await?;
+            }
+        }
         Ok(())
     }
 
     /// Records that the namespace's tenant uses feeds, so that its erasures wait for them.
     pub(super) async fn register_tenant(&self, namespace: &Namespace) -> Result<(), RegionError> {
-        match consumer::feed_user_key(namespace) {
-            Some(key) if !self.consumers.uses_feeds(namespace)? => {
-                self.iam
-                    .write_all(vec![iam_values::put(&key, &self.log.clock.latest_time())])
-                    .await
-            }
-            _ => Ok(()),
+        let Some(tenant) = namespace.tenant() else {
+            return Ok(());
+        };
+        let generation = self.namespaces.tenant_generation(tenant);
+        if self.consumers.uses_feeds(tenant, generation)? {
+            return Ok(());
         }
+        let user = FeedUser { tenant, generation };
+        self.iam
+            .write_all(vec![iam_values::put(&user.key(), &user)])
+            .await
     }
 
     /// Makes all regions retain their logs for at least the retention period from now on.

@@ -108,6 +108,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<wire::chunks::ChunkLocation>();
     sampler.add::<wire::chunks::SegmentUsage>();
     sampler.add::<wire::consumer::Consumer>();
+    sampler.add::<wire::consumer::FeedUser>();
     sampler.add::<wire::consumer::SinkProgress>();
     sampler.add::<wire::durability::HeldPartitions>();
     sampler.add::<wire::durability::NodeReport>();

@@ -36,6 +36,14 @@ struct Span {
     bytes: u64,
 }
 
+/// Identifies an account. A tenant has one for its feeds, and a larger one for sinks.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct AccountId {
+    tenant: Namespace,
+    /// The readers that still receive the changes beyond the allowance.
+    readers: Readers,
+}
+
 /// The retained changes of one tenant.
 #[derive(Clone, Default)]
 struct Account {
@@ -79,9 +87,9 @@ pub(crate) struct LogAllowances {
     namespaces: Arc<NamespaceCatalog>,
     /// Each log with its first entry that has not been charged, in round-robin order.
     uncharged: VecDeque<(PartitionId, LogIndex)>,
-    accounts: BTreeMap<Namespace, Account>,
+    accounts: BTreeMap<AccountId, Account>,
     /// The entries from which a tenant's changes must be removed, in round-robin order.
-    excess: VecDeque<(Namespace, Span)>,
+    excess: VecDeque<(AccountId, Span)>,
 }
 
 impl LogAllowances {
@@ -100,7 +108,8 @@ impl LogAllowances {
     pub(super) async fn enforce(&mut self, holds: &Holds) -> Result<(), Failure> {
         if self.redactor.peers.levels.active() < FeatureLevel::V3
             || holds.partitions.log_bytes() <= ALLOWANCE_BYTES_MIN
-            || !holds.has_feeds()?
+            || holds.partitions.log_bytes() <= allowance_for(self.namespaces.tenant_quota_bytes_min(), holds)
+            || !(is_filling_up(holds) || holds.has_feeds()?)
         {
             return Ok(());
         }
@@ -115,7 +124,7 @@ impl LogAllowances {
             };
         }
         self.collect_excess(holds);
-        self.redact_excess().await
+        self.redact_excess(holds).await
     }
 
     /// Charges a batch of entries of the next log. Returns `false` if there were none.
@@ -150,8 +159,17 @@ impl LogAllowances {
             self.redactor.database.run(measure).await??;
         self.uncharged[0] = (partition, next);
         for (tenant, span) in charges {
-            let allowance = allowance(&self.namespaces, holds, &tenant);
-            self.accounts.entry(tenant).or_default().charge(span, allowance);
+            for readers in [Readers::BackupsAndSinks, Readers::Backups] {
+                let id = AccountId {
+                    tenant: tenant.clone(),
+                    readers,
+                };
+                let allowance = allowance(&self.namespaces, holds, &id);
+                self.accounts
+                    .entry(id)
+                    .or_default()
+                    .charge(span.clone(), allowance);
+            }
         }
         Ok(true)
     }
@@ -162,40 +180,45 @@ impl LogAllowances {
                 .partitions
                 .read(span.partition, |view| view.first_index < span.entries.end)
         };
-        for (tenant, account) in &mut self.accounts {
+        for (id, account) in &mut self.accounts {
             account.spans.retain(is_logged);
-            for span in account.take_excess(allowance(&self.namespaces, holds, tenant)) {
+            for span in account.take_excess(allowance(&self.namespaces, holds, id)) {
                 let queued = self
                     .excess
                     .iter()
-                    .position(|(owner, other)| other.partition == span.partition && owner == tenant);
+                    .position(|(owner, other)| other.partition == span.partition && owner == id);
                 match queued {
                     Some(queued) => self.excess[queued].1.entries.end = span.entries.end,
-                    None => self.excess.push_back((tenant.clone(), span)),
+                    None => self.excess.push_back((id.clone(), span)),
                 }
             }
         }
         self.accounts.retain(|_, account| !account.spans.is_empty());
-        self.excess.retain(|(_, span)| !span.entries.is_empty());
+        self.excess
+            .retain(|(_, span)| is_logged(span) && !span.entries.is_empty());
     }
 
-    async fn redact_excess(&mut self) -> Result<(), Failure> {
+    async fn redact_excess(&mut self, holds: &Holds) -> Result<(), Failure> {
         let deadline = Instant::now() + PHASE_TIME_MAX;
         let mut idle_steps = 0;
         while idle_steps < self.excess.len() && Instant::now() < deadline {
             self.excess.rotate_left(1);
-            let (tenant, span) = &mut self.excess[0];
+            let (id, span) = &mut self.excess[0];
+            if id.readers == Readers::Backups && !is_filling_up(holds) {
+                idle_steps += 1;
+                continue;
+            }
             let selection = Selection {
                 partition: span.partition,
                 scope: Scope {
-                    namespace: tenant.clone(),
+                    namespace: id.tenant.clone(),
                     keys: Keys::All,
                 },
                 through: self
                     .redactor
                     .partitions
                     .read(span.partition, |view| view.vector.clone()),
-                readers: Readers::BackupsAndSinks,
+                readers: id.readers,
             };
             // A partition without a quorum must not hold up the retention of the other partitions.
             let step = tokio::time::timeout(
@@ -209,10 +232,22 @@ impl LogAllowances {
     }
 }
 
-/// Returns the size of the changes that a node retains for a tenant's feeds.
-fn allowance(namespaces: &NamespaceCatalog, holds: &Holds, tenant: &Namespace) -> u64 {
-    let quota = namespaces
-        .read(tenant, |config| config.quota.bytes)
-        .unwrap_or(u64::MAX);
-    ALLOWANCE_BYTES_MIN.max(quota.min(holds.options.consumer_retention_bytes / SHARES))
+/// Returns whether a sink's backlog may soon expire the cursors of all tenants.
+fn is_filling_up(holds: &Holds) -> bool {
+    let limit = holds.options.consumer_retention_bytes;
+    holds.partitions.log_bytes() > limit - limit / SHARES
+}
+
+/// Returns the size of the changes that a node retains in an account.
+fn allowance(namespaces: &NamespaceCatalog, holds: &Holds, id: &AccountId) -> u64 {
+    // A sink cannot recover from a snapshot as a feed can, so a small quota does not limit its backlog.
+    if id.readers == Readers::Backups {
+        return allowance_for(None, holds);
+    }
+    allowance_for(namespaces.read(&id.tenant, |config| config.quota.bytes), holds)
+}
+
+fn allowance_for(quota_bytes: Option<u64>, holds: &Holds) -> u64 {
+    let share = holds.options.consumer_retention_bytes / SHARES;
+    ALLOWANCE_BYTES_MIN.max(share.min(quota_bytes.unwrap_or(u64::MAX)))
 }

@@ -27,6 +27,7 @@ use crate::wire::consumer::{ConsumerId, SINK_PROGRESS_PREFIX, SinkProgress};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Readers {
     Regions,
+    Backups,
     BackupsAndSinks,
     NamedConsumers,
     /// Feeds without a stored position, which may need any change.
@@ -146,7 +147,7 @@ impl Redactor {
         let namespace = &commit.changes[number].record.namespace;
         match id {
             ConsumerId::Feed(followed, _) => readers >= Readers::NamedConsumers && followed.covers(namespace),
-            ConsumerId::Backup(_) => readers >= Readers::BackupsAndSinks,
+            ConsumerId::Backup(_) => readers >= Readers::Backups,
             ConsumerId::Sink(name, _) => {
                 let configs = self.sinks.iter().filter(|sink| sink.name == *name);
                 let is_followed = configs

@@ -146,6 +146,13 @@ pub struct Notification {
 }
 
 impl Notification {
+    /// Discards the details, which identify the client. The sink remains, so that it reports a gap.
+    pub fn redact(&mut self) {
+        self.rule_id.clear();
+        self.bucket_owner.clear();
+        self.cause = Cause::default();
+    }
+
     /// Returns a notification for each rule of `bucket` that matches an event on `key`.
     pub fn matching(bucket: &Bucket, key: &Key, event: EventType, cause: impl Fn() -> Cause) -> Vec<Self> {
         let rules = Rule::all_of(bucket)

@@ -241,6 +241,7 @@ impl PageBuilder<'_> {
                 .ok()
                 .map(|found| resolutions[found].1);
             if filter.selects(&commit.changes[index].record)
+                && !commit.changes[index].is_redacted()
                 && let Some(event) = self.event(commit, index, resolution)?
             {
                 self.push(event);
@@ -278,7 +279,8 @@ impl PageBuilder<'_> {
             sub_key,
         };
         let value = match (Effect::of(delta, meta.version()), resolution) {
-            _ if !can_have_value(&row) || commit.changes[index].is_redacted() => return Ok(None),
+            _ if commit.changes[index].is_redacted() => None,
+            _ if !can_have_value(&row) => return Ok(None),
             (Effect::Invisible, None) => return Ok(None),
             (Effect::Replaces(value), None) => value,
             (Effect::Updates, _) | (_, Some(_)) => value_of(self.reader, &row)?,
@@ -342,9 +344,7 @@ fn misses_changes(filter: &LogFilter, commit: &Commit, after: Seq) -> bool {
             && match filter {
                 LogFilter::Commits => true,
                 LogFilter::Events(selector) => selector.namespace == change.record.namespace,
-                LogFilter::Sink { name, .. } => {
-                    filter.selects(&change.record) || commit.notifies(index, *name)
-                }
+                LogFilter::Sink { .. } => filter.selects(&change.record),
             }
     })
 }

@@ -8,6 +8,7 @@ use crate::partition::engine::{BlockReason, PartitionEngine};
 use crate::partition::entry::{Command, InFlight};
 use crate::partition::maintenance::notify_done;
 use crate::storage::partition::join_rows;
+use crate::topology::partition_table::WHOLE_LOG;
 use crate::wire::snapshot::StoredJoin;
 
 impl PartitionEngine {
@@ -60,7 +61,15 @@ impl PartitionEngine {
     pub(super) fn on_resync_step(&mut self, step: &ResyncStep) {
         self.maintenance.staged = match step {
             ResyncStep::Stage { number, .. } => number + 1,
-            ResyncStep::RedactLog(_) => return,
+            ResyncStep::RedactLog(redactions) => {
+                self.maintenance.has_redacted = true;
+                for redaction in redactions {
+                    self.services
+                        .partitions
+                        .mark_rewritten(self.partition, redaction.index..redaction.index.next());
+                }
+                return;
+            }
             _ => 0,
         };
         if *step == ResyncStep::StartEmpty {
@@ -79,6 +88,7 @@ impl PartitionEngine {
         }
         // Reloading completes a partial install.
         self.reload();
+        self.services.partitions.mark_rewritten(self.partition, WHOLE_LOG);
         if let Err(reason) = &result {
             tracing::error!(region = %self.services.identity.region, partition = %self.partition, %reason, "failed to install rows");
         }

@@ -118,7 +118,7 @@ pub(super) struct MaintenanceQueue {
     /// Number of consecutive resync batches that this leader has staged.
     pub(super) staged: u32,
     /// Whether log entries may have shrunk since the next truncation was planned.
-    has_redacted: bool,
+    pub(super) has_redacted: bool,
 }
 
 impl MaintenanceQueue {
@@ -160,10 +160,10 @@ impl MaintenanceQueue {
         while let Some((mut next, done)) = self.waiting.pop_front() {
             match self.check(&mut next, store, state) {
                 Ok(()) => {
-                    match next {
-                        Maintenance::RedactLog(_) => self.has_redacted = true,
-                        Maintenance::TruncateLog(_) => self.has_redacted = false,
-                        _ => {}
+                    // A truncation that takes effect makes all earlier plans obsolete.
+                    if matches!(&next, Maintenance::TruncateLog(truncation) if truncation.from == state.first_index)
+                    {
+                        self.has_redacted = false;
                     }
                     return Some((next, done));
                 }

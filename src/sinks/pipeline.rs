@@ -18,7 +18,7 @@ use crate::model::bucket::ObjectQuery;
 use crate::model::errors::RegionError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::feed::{Cursor, Position, Value};
-use crate::model::ids::{Namespace, PartitionId, RegionId, Tenant};
+use crate::model::ids::{PartitionId, RegionId, Tenant};
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
@@ -223,7 +223,7 @@ impl<'a> Pipeline<'a> {
             partition,
             position: self.read[index].clone(),
         });
-        let page = self.request(&start, self.config.namespaces.clone()).await?;
+        let page = self.request(&start, |_| true).await?;
         if !page.is_last {
             self.watch.mark(partition);
         }
@@ -264,9 +264,7 @@ impl<'a> Pipeline<'a> {
             return Ok(());
         };
         self.last_reread = tenant;
-        let mut namespaces = self.config.namespaces.clone();
-        namespaces.retain(|namespace| namespace.tenant() == tenant);
-        let page = self.request(&start, namespaces).await?;
+        let page = self.request(&start, move |other| other == tenant).await?;
         self.has_advanced |= page.has_activity;
         let read = &self.read[usize::from(start.partition.0)];
         let mut position = page.position.clone();
@@ -286,8 +284,14 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    /// Reads a page of the log, and stores a notice if it follows a gap.
-    async fn request(&self, start: &PageStart, namespaces: Vec<Namespace>) -> Result<LogPage, RegionError> {
+    /// Reads a page of the log, and stores a notice if a wanted tenant may have lost events.
+    async fn request(
+        &self,
+        start: &PageStart,
+        is_wanted: impl Fn(Option<Tenant>) -> bool,
+    ) -> Result<LogPage, RegionError> {
+        let mut namespaces = self.config.namespaces.clone();
+        namespaces.retain(|namespace| is_wanted(namespace.tenant()));
         let name = self.config.name;
         let partition = start.partition;
         let origin = (self.config.delivery == Delivery::Origin).then_some(self.region);
@@ -299,7 +303,10 @@ impl<'a> Pipeline<'a> {
                 origin,
             },
         );
-        let page = self.sinks.log.request(partition, request).await?;
+        let mut page = self.sinks.log.request(partition, request).await?;
+        for bucket in page.take_redacted_notifications() {
+            page.has_gap |= is_wanted(bucket.tenant()) && self.config.accepts(&bucket);
+        }
         if page.has_gap {
             tracing::error!(sink = %name, %partition, "events may have been lost, because the log no longer has the changes that follow the sink's position");
             let notice = DeadLetter::for_gap(self.region, partition, self.sinks.log.clock.latest_time());

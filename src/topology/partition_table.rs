@@ -4,6 +4,7 @@
 //! metrics read the views. Locks are held only to copy values, never across an await.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -137,6 +138,9 @@ pub struct PurgeBacklog {
 /// Callback invoked after a partition appends to its log. It must do no more than send a message.
 pub type Subscriber = Box<dyn Fn(PartitionId) + Send + Sync>;
 
+/// All entries of a log.
+pub const WHOLE_LOG: Range<LogIndex> = LogIndex(0)..LogIndex(u64::MAX);
+
 pub struct PartitionTable {
     views: Vec<Mutex<PartitionView>>,
     /// Per-partition notification that the view has changed.
@@ -148,6 +152,8 @@ pub struct PartitionTable {
     /// Notified when `max_local_timestamp` advances.
     local_timestamp_advanced: Notify,
     subscribers: RwLock<Vec<Subscriber>>,
+    /// The entries of each log that may have been redacted since [`Self::take_rewritten`].
+    rewritten: Mutex<BTreeMap<PartitionId, Range<LogIndex>>>,
     pub watchers: Arc<LogWatchers>,
     /// `None` until the coordinator has started.
     pub frontier_waiter: RwLock<Option<Weak<dyn FrontierWaiter>>>,
@@ -162,9 +168,22 @@ impl PartitionTable {
             max_local_timestamp: AtomicU64::new(0),
             local_timestamp_advanced: Notify::new(),
             subscribers: RwLock::new(Vec::new()),
+            rewritten: Mutex::new(count.ids().map(|id| (id, WHOLE_LOG)).collect()),
             watchers: Arc::default(),
             frontier_waiter: RwLock::new(None),
         }
+    }
+
+    /// Records that log entries may have been redacted.
+    pub fn mark_rewritten(&self, partition: PartitionId, entries: Range<LogIndex>) {
+        let mut rewritten = self.rewritten.lock();
+        let known = rewritten.entry(partition).or_insert_with(|| entries.clone());
+        *known = known.start.min(entries.start)..known.end.max(entries.end);
+    }
+
+    /// Returns the log entries that may have been redacted since the previous call.
+    pub fn take_rewritten(&self, partition: PartitionId) -> Option<Range<LogIndex>> {
+        self.rewritten.lock().remove(&partition)
     }
 
     fn lock(&self, partition: PartitionId) -> MutexGuard<'_, PartitionView> {

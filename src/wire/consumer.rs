@@ -20,6 +20,8 @@ use crate::wire::codec;
 pub const PREFIX: &str = "consumer:";
 /// Key prefix of [`SinkProgress`] records.
 pub const SINK_PROGRESS_PREFIX: &str = "sink-progress:";
+/// Key prefix of [`FeedUser`] records.
+pub const FEED_USER_PREFIX: &str = "feed-user:";
 /// Key of the record that exists while change feeds are in use. Its value is its expiration time.
 pub const FEED_LEASE: &str = "feed-lease";
 /// Key of the record that holds the time until which unsealed cursors are accepted.
@@ -60,10 +62,19 @@ pub struct Consumer {
     pub updated_at: WallTime,
 }
 
-/// Returns the key of the record that has the time of the first feed of a namespace's tenant.
-#[must_use]
-pub fn feed_user_key(namespace: &Namespace) -> Option<String> {
-    namespace.tenant().map(|tenant| format!("feed-user:{tenant}"))
+/// A tenant that has opened a feed. The record is deleted once the tenant has been dropped.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FeedUser {
+    pub tenant: Tenant,
+    pub generation: Hlc,
+}
+
+impl FeedUser {
+    /// Returns the key of the record.
+    #[must_use]
+    pub fn key(&self) -> String {
+        format!("{FEED_USER_PREFIX}{}/{}", self.tenant, self.generation.0)
+    }
 }
 
 /// The deliveries that a sink has completed beyond the position of its [`Consumer`] (decision 0122).

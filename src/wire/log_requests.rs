@@ -7,7 +7,7 @@ use crate::model::feed::{Event, Selector};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Namespace, RegionId, SinkName};
 use crate::model::notification::Notification;
-use crate::model::record::RecordId;
+use crate::model::record::{RecordId, RecordType};
 use crate::model::vector::VersionVector;
 
 /// A read of one partition. Every kind returns a [`LogPage`].
@@ -72,6 +72,23 @@ pub struct LogPage {
     pub notifications: Vec<(usize, Notification, Event)>,
     /// The storage key at which a scan continues.
     pub next_key: Option<Bytes>,
+}
+
+impl LogPage {
+    /// Removes the notifications whose changes were redacted, and returns their namespaces. Only the
+    /// sink knows whether it has already delivered them.
+    pub fn take_redacted_notifications(&mut self) -> Vec<Namespace> {
+        let mut namespaces = Vec::new();
+        self.notifications.retain(|(_, _, event)| {
+            // Notifications announce objects, whereas a placeholder is a register.
+            let is_redacted = event.row.record.record_type == RecordType::Register;
+            if is_redacted {
+                namespaces.push(event.row.record.namespace.clone());
+            }
+            !is_redacted
+        });
+        namespaces
+    }
 }
 
 /// The end of a partition's log, as reported by its leader.

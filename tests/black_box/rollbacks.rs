@@ -460,3 +460,34 @@ async fn operator_resumes_a_home_region_without_an_unreachable_node() {
     run(&["config", "reload", "--new-incarnation"]).expect(0);
     assert_lock_stays_taken(&survivors[1]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for an erasure and a resync"]
+async fn restored_region_recovers_the_writes_around_redacted_commits() {
+    let cluster = Cluster::builder().regions(2).nodes(1).partitions(4).start().await;
+    let restored = cluster.nodes_of("us-east");
+    cluster.converged().await;
+    take_snapshots(restored).await;
+    // The restored region needs redacted commits of both regions.
+    for (node, name) in [(cluster.us(), "us"), (cluster.eu(), "eu")] {
+        for prefix in ["before", "erased", "after"] {
+            write(node, &format!("{prefix}-{name}"), "local_quorum").await;
+        }
+    }
+    cluster.converged().await;
+    atoll(&[
+        "erase",
+        "prefix",
+        "shop",
+        "erased",
+        "--yes",
+        "--endpoint",
+        &cluster.eu().url(),
+    ])
+    .expect(0);
+    cluster.converged().await;
+    stop(restored).await;
+    restore(restored);
+    start(restored, &[]).await;
+    assert_recovered(&cluster, 4 * WRITES).await;
+}

@@ -141,6 +141,11 @@ async fn retained_changes_are_bounded_by_the_quota_of_their_tenant() {
     feed(tenants, &tenants.attacker, "consumer=parked")
         .await
         .expect(410);
+    for (key, state) in [(&tenants.attacker, "invalidated"), (&tenants.victim, "active")] {
+        let listed = call(tenants, key, "GET /v1/data/shop/consumers", "").await.json();
+        assert_eq!(listed["consumers"][0]["state"], state);
+        assert_eq!(listed["consumers"][0]["retained_bytes"], Value::Null);
+    }
     assert_has_all_events(tenants, &tenants.victim, "consumer=parked").await;
     tenants.cluster.stop_and_verify().await;
 }

@@ -564,6 +564,11 @@ impl<'a> EntryBuilder<'a> {
                     .notifications
                     .retain(|(position, _)| !redaction.changes.contains(position));
             }
+            for (position, notification) in &mut commit.notifications {
+                if redaction.changes.contains(position) {
+                    notification.redact();
+                }
+            }
             let redacted = values::encode_redacted_commit(&commit);
             self.writes.put(Family::Log, &key, &redacted);
             self.state.log_bytes =

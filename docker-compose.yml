@@ -11,49 +11,49 @@
 #
 # Ports are published on 127.0.0.1 only. Clients need HTTPS and an access key (docs/guides/security.md).
 # Use environment variables or a .env file to override images, resource limits and ports (0 selects
-# a free port). Set COMPOSE_PROJECT_NAME to run several clusters at once.
+# a free port). To run several clusters at once, see "Changing the subnet" in containers.md.
 services:
   us-east-1:
     extends: {file: deploy/compose/node.yml, service: node}
     command: serve --config /etc/atoll/one-node.toml --region us-east --node us-east-1 --data /var/lib/atoll --certs /run/secrets
     networks: [us-east, world]
-    secrets: [ca.pem, auth.key, us-east-1.pem, us-east-1.key, https.pem, https.key]
+    secrets: [ca.pem, auth.key, backup.key, us-east-1.pem, us-east-1.key, https.pem, https.key]
     volumes: ["us-east-1:/var/lib/atoll", "backups:/var/backups/atoll"]
 
   eu-west-1:
     extends: {file: deploy/compose/node.yml, service: node}
     command: serve --config /etc/atoll/one-node.toml --region eu-west --node eu-west-1 --data /var/lib/atoll --certs /run/secrets
     networks: [eu-west, world]
-    secrets: [ca.pem, auth.key, eu-west-1.pem, eu-west-1.key, https.pem, https.key]
+    secrets: [ca.pem, auth.key, backup.key, eu-west-1.pem, eu-west-1.key, https.pem, https.key]
     volumes: ["eu-west-1:/var/lib/atoll", "backups:/var/backups/atoll:ro"]
 
   ap-south-1:
     extends: {file: deploy/compose/node.yml, service: node}
     command: serve --config /etc/atoll/one-node.toml --region ap-south --node ap-south-1 --data /var/lib/atoll --certs /run/secrets
     networks: [ap-south, world]
-    secrets: [ca.pem, auth.key, ap-south-1.pem, ap-south-1.key, https.pem, https.key]
+    secrets: [ca.pem, auth.key, backup.key, ap-south-1.pem, ap-south-1.key, https.pem, https.key]
     volumes: ["ap-south-1:/var/lib/atoll", "backups:/var/backups/atoll:ro"]
 
   # Regional load balancers, for clients that need a specific region. S3 uses a separate port.
-  # Port 8201 trusts PROXY protocol headers from the global load balancer and must stay unpublished.
+  # Port 8201 accepts only the global load balancer, and trusts its PROXY protocol headers.
   balancer-us-east:
     extends: {file: deploy/compose/node.yml, service: balancer}
     environment: {REGION: us-east, NODES: "1"}
-    networks: [us-east, edge]
+    networks: {us-east: {ipv4_address: "${ATOLL_SUBNET:-172.16.240}.2"}, edge: {}}
     secrets: [ca.pem, https.pem, {source: https.key, target: https.pem.key}]
     ports: ["127.0.0.1:${ATOLL_US_EAST_PORT:-8101}:8101", "127.0.0.1:${ATOLL_US_EAST_S3_PORT:-9101}:9101"]
 
   balancer-eu-west:
     extends: {file: deploy/compose/node.yml, service: balancer}
     environment: {REGION: eu-west, NODES: "1"}
-    networks: [eu-west, edge]
+    networks: {eu-west: {ipv4_address: "${ATOLL_SUBNET:-172.16.240}.34"}, edge: {}}
     secrets: [ca.pem, https.pem, {source: https.key, target: https.pem.key}]
     ports: ["127.0.0.1:${ATOLL_EU_WEST_PORT:-8102}:8101", "127.0.0.1:${ATOLL_EU_WEST_S3_PORT:-9102}:9101"]
 
   balancer-ap-south:
     extends: {file: deploy/compose/node.yml, service: balancer}
     environment: {REGION: ap-south, NODES: "1"}
-    networks: [ap-south, edge]
+    networks: {ap-south: {ipv4_address: "${ATOLL_SUBNET:-172.16.240}.66"}, edge: {}}
     secrets: [ca.pem, https.pem, {source: https.key, target: https.pem.key}]
     ports: ["127.0.0.1:${ATOLL_AP_SOUTH_PORT:-8103}:8101", "127.0.0.1:${ATOLL_AP_SOUTH_S3_PORT:-9103}:9101"]
 
@@ -61,7 +61,7 @@ services:
   balancer:
     extends: {file: deploy/compose/node.yml, service: balancer}
     command: [haproxy, -W, -db, -f, /usr/local/etc/haproxy/global.cfg]
-    networks: [edge]
+    networks: {edge: {ipv4_address: "${ATOLL_SUBNET:-172.16.240}.130"}}
     secrets: [ca.pem, https.pem, {source: https.key, target: https.pem.key}]
     ports:
       - "127.0.0.1:${ATOLL_PORT:-8100}:8100"
@@ -112,13 +112,22 @@ services:
       driver: json-file
       options: {max-size: "10m", max-file: "3"}
 
+# Load balancers are trusted by address. Their addresses are outside `ip_range`, so Docker never
+# assigns them to another container.
 networks:
   # Internal networks have no outbound access, so nodes can reach only the cluster.
-  us-east: {internal: true}
-  eu-west: {internal: true}
-  ap-south: {internal: true}
+  us-east:
+    internal: true
+    ipam: {config: [{subnet: "${ATOLL_SUBNET:-172.16.240}.0/27", ip_range: "${ATOLL_SUBNET:-172.16.240}.16/28"}]}
+  eu-west:
+    internal: true
+    ipam: {config: [{subnet: "${ATOLL_SUBNET:-172.16.240}.32/27", ip_range: "${ATOLL_SUBNET:-172.16.240}.48/28"}]}
+  ap-south:
+    internal: true
+    ipam: {config: [{subnet: "${ATOLL_SUBNET:-172.16.240}.64/27", ip_range: "${ATOLL_SUBNET:-172.16.240}.80/28"}]}
   world: {internal: true}
-  edge: {}
+  edge:
+    ipam: {config: [{subnet: "${ATOLL_SUBNET:-172.16.240}.128/25", ip_range: "${ATOLL_SUBNET:-172.16.240}.192/26"}]}
 
 volumes:
   us-east-1: {}
@@ -134,6 +143,7 @@ volumes:
 secrets:
   ca.pem: {file: "${ATOLL_SECRETS:-./deploy/secrets}/ca.pem"}
   auth.key: {file: "${ATOLL_SECRETS:-./deploy/secrets}/auth.key"}
+  backup.key: {file: "${ATOLL_SECRETS:-./deploy/secrets}/backup.key"}
   https.pem: {file: "${ATOLL_SECRETS:-./deploy/secrets}/https.pem"}
   https.key: {file: "${ATOLL_SECRETS:-./deploy/secrets}/https.key"}
   us-east-1.pem: {file: "${ATOLL_SECRETS:-./deploy/secrets}/us-east-1.pem"}

@@ -37,7 +37,7 @@ require_docker() {
 }
 
 # use_cluster PROJECT [OVERRIDE...]: selects the cluster that the other helpers operate on, without
-# starting it. Uses ephemeral ports, so several clusters can run at the same time.
+# starting it. Uses ephemeral ports and a free subnet, so several clusters can run at once.
 use_cluster() {
   export COMPOSE_PROJECT_NAME=$1
   local override
@@ -53,6 +53,14 @@ use_cluster() {
     ATOLL_CLIENTS_AP_SOUTH_PORT ATOLL_STATS_PORT ATOLL_DNS_PORT ATOLL_PROMETHEUS_PORT; do
     export "$override=0"
   done
+  local used number
+  used=$(docker network ls --quiet | xargs docker network inspect --format '{{.IPAM.Config}}'; ip route 2>/dev/null || true)
+  for number in $(shuf --input-range 1-239); do
+    [[ $used == *172.16.$number.* ]] || break
+  done
+  export ATOLL_SUBNET=172.16.$number ATOLL_REGIONS=$scratch/regions
+  cp -r deploy/regions "$ATOLL_REGIONS"
+  sed -i "s/172\.16\.240/$ATOLL_SUBNET/g" "$ATOLL_REGIONS"/*.toml
 }
 
 # nodes_of REGION: prints the service names of the region's nodes.

@@ -9,7 +9,7 @@ services:
     extends: {file: deploy/compose/node.yml, service: node}
     command: serve --config /etc/atoll/fourth-region.toml --region sa-east --node sa-east-1 --data /var/lib/atoll --certs /run/secrets
     networks: [world]
-    secrets: [ca.pem, auth.key, sa-east-1.pem, sa-east-1.key, https.pem, https.key]
+    secrets: [ca.pem, auth.key, backup.key, sa-east-1.pem, sa-east-1.key, https.pem, https.key]
     volumes: ["sa-east-1:/var/lib/atoll", "backups:/var/backups/atoll:ro"]
 
 volumes:

@@ -24,6 +24,8 @@ services:
       # Grants admin access to anyone who can run commands in the container, so `docker-compose exec
       # us-east-1 atoll status` needs no login.
       ATOLL_AUTH_KEY: /run/secrets/auth.key
+      # Rejects a configuration with plain HTTP or an unencrypted backup.
+      ATOLL_REQUIRE_ENCRYPTION: ${ATOLL_REQUIRE_ENCRYPTION:-true}
     # Docker forwards lookups of unknown names, such as a stopped node, to external DNS servers. An
     # internal network cannot reach those servers, so keep the timeout short.
     dns_opt: ["timeout:1", "attempts:1"]
@@ -55,6 +57,8 @@ services:
     mem_limit: 128m
     cpus: ${ATOLL_CPUS:-1.0}
     pids_limit: 64
+    environment:
+      GLOBAL_BALANCER: ${ATOLL_SUBNET:-172.16.240}.130
     volumes:
       - ../haproxy:/usr/local/etc/haproxy:ro
     logging:

@@ -15,13 +15,13 @@ services:
     extends: {file: deploy/compose/node.yml, service: node}
     command: serve --config /etc/atoll/three-nodes.toml --region us-east --node us-east-2 --data /var/lib/atoll --certs /run/secrets
     networks: {us-east: {aliases: [us-east-2.inside]}, world: {}}
-    secrets: [ca.pem, auth.key, us-east-2.pem, us-east-2.key, https.pem, https.key]
+    secrets: [ca.pem, auth.key, backup.key, us-east-2.pem, us-east-2.key, https.pem, https.key]
     volumes: ["us-east-2:/var/lib/atoll", "backups:/var/backups/atoll"]
   us-east-3:
     extends: {file: deploy/compose/node.yml, service: node}
     command: serve --config /etc/atoll/three-nodes.toml --region us-east --node us-east-3 --data /var/lib/atoll --certs /run/secrets
     networks: {us-east: {aliases: [us-east-3.inside]}, world: {}}
-    secrets: [ca.pem, auth.key, us-east-3.pem, us-east-3.key, https.pem, https.key]
+    secrets: [ca.pem, auth.key, backup.key, us-east-3.pem, us-east-3.key, https.pem, https.key]
     volumes: ["us-east-3:/var/lib/atoll", "backups:/var/backups/atoll"]
   balancer-us-east:
     environment: {NODES: "3"}
@@ -33,13 +33,13 @@ services:
     extends: {file: deploy/compose/node.yml, service: node}
     command: serve --config /etc/atoll/three-nodes.toml --region eu-west --node eu-west-2 --data /var/lib/atoll --certs /run/secrets
     networks: {eu-west: {aliases: [eu-west-2.inside]}, world: {}}
-    secrets: [ca.pem, auth.key, eu-west-2.pem, eu-west-2.key, https.pem, https.key]
+    secrets: [ca.pem, auth.key, backup.key, eu-west-2.pem, eu-west-2.key, https.pem, https.key]
     volumes: ["eu-west-2:/var/lib/atoll", "backups:/var/backups/atoll:ro"]
   eu-west-3:
     extends: {file: deploy/compose/node.yml, service: node}
     command: serve --config /etc/atoll/three-nodes.toml --region eu-west --node eu-west-3 --data /var/lib/atoll --certs /run/secrets
     networks: {eu-west: {aliases: [eu-west-3.inside]}, world: {}}
-    secrets: [ca.pem, auth.key, eu-west-3.pem, eu-west-3.key, https.pem, https.key]
+    secrets: [ca.pem, auth.key, backup.key, eu-west-3.pem, eu-west-3.key, https.pem, https.key]
     volumes: ["eu-west-3:/var/lib/atoll", "backups:/var/backups/atoll:ro"]
   balancer-eu-west:
     environment: {NODES: "3"}
@@ -51,13 +51,13 @@ services:
     extends: {file: deploy/compose/node.yml, service: node}
     command: serve --config /etc/atoll/three-nodes.toml --region ap-south --node ap-south-2 --data /var/lib/atoll --certs /run/secrets
     networks: {ap-south: {aliases: [ap-south-2.inside]}, world: {}}
-    secrets: [ca.pem, auth.key, ap-south-2.pem, ap-south-2.key, https.pem, https.key]
+    secrets: [ca.pem, auth.key, backup.key, ap-south-2.pem, ap-south-2.key, https.pem, https.key]
     volumes: ["ap-south-2:/var/lib/atoll", "backups:/var/backups/atoll:ro"]
   ap-south-3:
     extends: {file: deploy/compose/node.yml, service: node}
     command: serve --config /etc/atoll/three-nodes.toml --region ap-south --node ap-south-3 --data /var/lib/atoll --certs /run/secrets
     networks: {ap-south: {aliases: [ap-south-3.inside]}, world: {}}
-    secrets: [ca.pem, auth.key, ap-south-3.pem, ap-south-3.key, https.pem, https.key]
+    secrets: [ca.pem, auth.key, backup.key, ap-south-3.pem, ap-south-3.key, https.pem, https.key]
     volumes: ["ap-south-3:/var/lib/atoll", "backups:/var/backups/atoll:ro"]
   balancer-ap-south:
     environment: {NODES: "3"}

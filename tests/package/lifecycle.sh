@@ -31,6 +31,45 @@ check_data() {
   rm /tmp/object
 }
 
+# Expects that the node rejects its configuration with this message, and stops the restart loop.
+start_is_rejected() {
+  systemctl restart atoll
+  eventually logged "$1"
+  eventually fails systemctl is-active atoll
+  systemctl stop atoll
+  systemctl reset-failed
+}
+
+check_encryption() {
+  local config=/etc/atoll/regions.toml
+  cp $config /root/original.toml
+
+  echo "a backup must be encrypted, and its key is a recovery secret"
+  printf '[[backup]]\nname = "main"\nregion = "main"\ntarget = "/srv/disk/backup"\n' >>$config
+  start_is_rejected 'backup main is not encrypted'
+  echo 'key_file = "/etc/atoll/backup.key"' >>$config
+  systemctl start atoll
+  eventually atoll health
+  atoll backup create >/dev/null
+  atoll backup secrets save /root/recovery.json --config $config >/dev/null
+  grep -qF "$(base64 -w 0 /etc/atoll/backup.key)" /root/recovery.json
+
+  echo "a public address requires HTTPS, except on a node that was first started by 1.0.0"
+  sed -i '/^http = /a http_listen = "0.0.0.0:8101"' $config
+  start_is_rejected 'serves plain HTTP'
+  mv /etc/atoll/defaults.env /root
+  systemctl start atoll
+  check_data
+  mv /root/defaults.env /etc/atoll
+  atoll certs https --host 127.0.0.1 --dir /etc/atoll/certs >/dev/null
+  chgrp atoll /etc/atoll/certs/https.*
+  chmod 640 /etc/atoll/certs/https.*
+  echo '[https]' >>$config
+  systemctl restart atoll
+  ATOLL_ENDPOINT=https://127.0.0.1:8101 ATOLL_CA=/etc/atoll/certs/ca.pem eventually atoll health
+  cat /root/original.toml >$config
+}
+
 first_boot() {
   echo "installation starts no service and creates no keys"
   fails command -v cc gcc clang cargo rustc
@@ -87,6 +126,8 @@ first_boot() {
   fails logged 'Failed with result'
   kill -KILL "$(pid)"
   check_data
+
+  check_encryption
 }
 
 second_boot() {
@@ -123,10 +164,12 @@ second_boot() {
   echo "the first node of a cluster starts without a quorum"
   rm -r /var/lib/atoll
   mv /tmp/saved /etc/atoll
+  rm /etc/atoll/defaults.env
   printf '[[region.node]]\nid = "main-%s"\nhttp = "127.0.0.%s:8101"\nquic = "127.0.0.%s:7101"\n' \
     2 2 2 3 3 3 >>/etc/atoll/regions.toml
   timeout 90 systemctl start atoll
   eventually logged 'waiting for main-2'
+  grep -qz ATOLL_REQUIRE_ENCRYPTION=true "/proc/$(pid)/environ"
 }
 
 eventually systemctl is-active multi-user.target

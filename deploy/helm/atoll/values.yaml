@@ -49,13 +49,13 @@ regions:
   - id: ap-south
     nodes: 3
 
-# Serves HTTPS instead of plain HTTP. Enable it in all regions or in none.
+# HTTPS for clients. Use it in all regions or in none.
 https:
   # Name of a kubernetes.io/tls Secret, for example from cert-manager. The certificate must cover
   # all Services and nodes: for region us-east in namespace store, these are us-east, us-east.store
   # and *.us-east-nodes.store.svc. Nodes load a renewed certificate within minutes, without a
-  # restart.
-  secret: ""
+  # restart. An empty name selects plain HTTP, for example inside a service mesh.
+  secret: atoll-https
   # Key of the CA certificate in the Secret. Leave empty for a publicly trusted CA.
   authority: ca.crt
 
@@ -66,6 +66,8 @@ trustedProxies: []
 # Additional TOML to append to regions.toml: [replication], [clock], [storage], [http], [health],
 # [auth], [audit], [objects], [dns], [[backup]] or [[sink]].
 options: ""
+# Accepts a [[backup]] without `key_file` in `options`.
+allowUnencryptedBackups: false
 
 # Additional volumes and mounts for every node, such as a Secret with the keys and credentials of
 # backups and sinks, or a ReadWriteMany claim for a backup directory.
@@ -132,12 +134,22 @@ dns:
   # Annotations of the LoadBalancer Service for port 53, which needs a static address.
   annotations: {}
 
-# Restricts the HTTP and S3 ports to this release's pods and to `clients`, which must include
-# Prometheus. The metrics and health endpoints are unauthenticated.
+# Restricts the HTTP and S3 ports to this release's pods and to the peers below. The metrics and
+# health endpoints are unauthenticated.
 networkPolicy:
-  enabled: false
-  clients: []
+  enabled: true
+  # Default: all pods in the release's namespace.
+  clients:
+    - podSelector: {}
   #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: shop}}
+  #  - ipBlock: {cidr: 203.0.113.0/24}
+  # Peers that can reach the HTTP port if serviceMonitor is enabled. Any pod can have these labels,
+  # so select the namespace of your Prometheus in a shared Kubernetes cluster.
+  scrapers:
+    - namespaceSelector: {}
+      podSelector:
+        matchExpressions:
+          - {key: app.kubernetes.io/name, operator: In, values: [prometheus, prometheus-agent]}
 
 # serviceMonitor and prometheusRule require the Prometheus Operator.
 serviceMonitor:

@@ -187,6 +187,17 @@ def test_policy_works_after_reinstalling(chart):
     test_update_waits_for_a_pod_that_is_down(chart)
 
 
+def test_upgrade_from_1_0_0_does_not_disconnect_clients(chart):
+    release = ("old", chart, "--namespace=old", "--set=regions[0].id=us-east,regions[0].nodes=1")
+    previous = "--set=https.secret=,networkPolicy.enabled=false"
+    run("helm", "install", *release, previous, "--create-namespace")
+    run("kubectl", "--namespace=old", "annotate", "statefulset", "us-east", "atoll/endpoint-")
+    error = run("helm", "upgrade", *release, "--reset-values", check=False).stderr
+    assert "https.secret" in error and "networkPolicy.enabled" in error, error
+    run("helm", "upgrade", *release, previous)
+    run("helm", "upgrade", *release, "--reset-values")
+
+
 def main(chart):
     processes = []
     with tempfile.TemporaryDirectory() as directory:
@@ -203,7 +214,8 @@ def main(chart):
                          test_update_waits_for_a_pod_that_is_down,
                          test_update_pauses_when_a_pod_is_evicted_halfway,
                          test_a_pod_that_is_down_can_be_updated,
-                         test_policy_works_after_reinstalling):
+                         test_policy_works_after_reinstalling,
+                         test_upgrade_from_1_0_0_does_not_disconnect_clients):
                 test(chart)
                 print(f"{test.__name__}: passed", flush=True)
         except BaseException:

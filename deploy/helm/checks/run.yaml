@@ -3,4 +3,3 @@ regions:
   - {id: us-east, nodes: 3}
   - {id: eu-west, nodes: 1}
 partitions: 16
-https: {secret: atoll-https}

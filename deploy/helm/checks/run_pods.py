@@ -53,17 +53,10 @@ class Cluster:
     def write_certificates(self, image):
         """Creates the CA, auth.key, and node and HTTPS certificates. Returns their directory."""
         secrets = os.path.join(self.directory, "secrets")
-        os.mkdir(secrets)
-        atoll = ["run", "--rm", "--network=none", f"--user={os.getuid()}:{os.getgid()}", f"--volume={secrets}:/secrets", image]
-        regions = self.of_kind("ConfigMap")[0]["data"]["regions.toml"]
-        cluster = re.search(r'^cluster = "(.*)"', regions, re.MULTILINE)[1]
-        docker(*atoll, "key", "init", "--dir", "/secrets")
-        docker(*atoll, "certs", "init", "--cluster", cluster, "--dir", "/secrets")
-        for pod, item, _ in self.pods():
-            docker(*atoll, "certs", "issue", "--region", item["metadata"]["name"], "--node", pod, "--dir", "/secrets")
-        regions = [(item["metadata"]["name"], item["spec"]["serviceName"]) for item in self.of_kind("StatefulSet")]
-        hosts = ",".join(f"{region},*.{service}.store.svc" for region, service in regions)
-        docker(*atoll, "certs", "https", "--host", hosts, "--dir", "/secrets")
+        regions = os.path.join(self.directory, "regions.toml")
+        with open(regions, "w", encoding="utf-8") as file:
+            file.write(self.of_kind("ConfigMap")[0]["data"]["regions.toml"])
+        subprocess.run(["scripts/secrets", "--regions", regions, secrets], env={**os.environ, "ATOLL_IMAGE": image}, check=True)
         for name, key in (("https.pem", "tls.crt"), ("https.key", "tls.key"), ("ca.pem", "ca.crt")):
             shutil.copy(os.path.join(secrets, name), os.path.join(secrets, key))
         return secrets

@@ -19,7 +19,17 @@ spec:
             matchLabels:
               app.kubernetes.io/name: atoll
               app.kubernetes.io/instance: {{ .Release.Name | quote }}
+        {{- if .Values.dns.enabled }}
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: atoll-dns
+              app.kubernetes.io/instance: {{ .Release.Name | quote }}
+        {{- end }}
         {{- with .Values.networkPolicy.clients }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+    {{- if and .Values.serviceMonitor.enabled .Values.networkPolicy.scrapers }}
+    - ports: [{port: http, protocol: TCP}]
+      from: {{- toYaml .Values.networkPolicy.scrapers | nindent 8 }}
+    {{- end }}
 {{- end }}

@@ -8,6 +8,10 @@ use crate::admission::{Admission, AdmissionState, Admissions, NotAdmitted, Reque
 use crate::model::errors::RegionError;
 use crate::model::limits;
 
+/// Largest estimate that needs no pool before authentication. Fits a JWT of 7 KiB, so that a flood
+/// of larger tokens cannot block ordinary sign-ins. The connection limit bounds the total.
+const FREE_UNIDENTIFIED_BYTES: usize = 256 * 1024;
+
 /// A memory charge that is released on drop. The default value charges nothing.
 #[derive(Debug, Default)]
 pub struct Scratch {
@@ -42,7 +46,7 @@ impl Scratch {
     /// # Errors
     /// [`RegionError::Overloaded`] if the pool is exhausted.
     pub fn for_unidentified(admissions: &Admissions, bytes: usize) -> Result<Self, RegionError> {
-        if bytes <= limits::SMALL_BODY_BYTES_MAX {
+        if bytes <= FREE_UNIDENTIFIED_BYTES {
             return Ok(Self::default());
         }
         let state = &admissions.in_flight;

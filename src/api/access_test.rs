@@ -72,6 +72,11 @@ impl AuthServer {
 
     /// Starts a new node from a copy of the store, as if this node had been killed and restarted.
     pub(super) async fn restarted(&self) -> Self {
+        self.restarted_in(REGIONS).await
+    }
+
+    /// Like [`Self::restarted`], with a custom cluster configuration.
+    pub(super) async fn restarted_in(&self, regions: &str) -> Self {
         let handles = self.server.node.handles();
         let (copy, mut all) = (Arc::new(MemoryStore::new()), WriteSet::new());
         for family in Family::ALL {
@@ -92,7 +97,7 @@ impl AuthServer {
             ..ports_on(&copy)
         };
         Self {
-            server: TestServer::start_on(REGIONS, ports, surface()).await,
+            server: TestServer::start_on(regions, ports, surface()).await,
             login: self.login.clone(),
         }
     }
@@ -257,6 +262,10 @@ async fn every_route_requires_its_documented_role() {
                 .fold(route.clone(), |route, (name, value)| route.replace(name, value));
             let target = target.replace(['{', '}'], "");
             for (role, has_tenant, key) in &callers {
+                // Signing out would revoke the login, which the remaining routes need.
+                if route == "DELETE /v1/auth/session" && *key == node.login {
+                    continue;
+                }
                 let response = node.send(key, &target).await;
                 let expected = match role {
                     Some(_) if *has_tenant && !is_for_tenants => Some(403),

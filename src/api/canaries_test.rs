@@ -22,7 +22,7 @@ use crate::model::ids::Key;
 use crate::model::object::{ObjectValue, ObjectVersion, null_version};
 use crate::model::record::{RecordId, RecordType};
 
-const ONE_REGION: &str = "
+pub(super) const ONE_REGION: &str = "
 cluster = 'test'
 partitions = 2
 region = [{ id = 'us-east', node = [{ id = 'us-east-1', http = 'a:1', quic = 'a:2' }] }]

@@ -64,15 +64,19 @@ pub(crate) fn sessions(sessions: &Sessions, headers: &HeaderMap) -> Result<Sessi
     let mut merged = SessionToken::default();
     for line in headers.get_all(&ATOLL_SESSION) {
         for token in elements(&ATOLL_SESSION, line)? {
-            merged.merge(&session(sessions, token)?);
-            limit_session(&mut merged)?;
+            merge_session(sessions, token, &mut merged)?;
         }
     }
     Ok(merged)
 }
 
-/// Bounds the memory of merged tokens, which a request holds while it waits.
-fn limit_session(merged: &mut SessionToken) -> Result<(), Problem> {
+/// Adds a token to `merged`, whose size is bounded because a request holds it while it waits.
+pub(crate) fn merge_session(
+    sessions: &Sessions,
+    token: &str,
+    merged: &mut SessionToken,
+) -> Result<(), Problem> {
+    merged.merge(&session(sessions, token)?);
     let partitions = 2 * footprint::PARTITIONS_MAX;
     let is_too_large = |token: &SessionToken| {
         token.iter().count() > ENTRIES_MAX || token.footprint.iter().count() > partitions + ENTRIES_MAX
@@ -114,7 +118,7 @@ pub(super) fn conflicting_values(name: &HeaderName) -> Problem {
 /// # Errors
 /// 400 if the token is not valid for this cluster, or has a timestamp far ahead of this region's
 /// clock.
-pub(super) fn session(sessions: &Sessions, raw: &str) -> Result<SessionToken, Problem> {
+fn session(sessions: &Sessions, raw: &str) -> Result<SessionToken, Problem> {
     let token = sessions.decode_session(raw);
     let token = token.map_err(|error| Problem::invalid(format!("the header Atoll-Session {error}")))?;
     if !sessions.is_plausible(&token) {

@@ -454,8 +454,11 @@ async fn unauthenticated_input_is_limited_without_blocking_ordinary_requests() {
     let key = node.key("role=reader&tenant=acme").await;
     let admissions = &node.server.node.coordinator().admitter.admissions;
     let full = Scratch::for_unidentified(admissions, limits::UNIDENTIFIED_BYTES_MAX).unwrap();
-    node.send(&forged_token(), "GET /v1/data").await.expect(503);
+    let large = forged_token().repeat(2);
+    let ordinary = format!("{0}.{0}.AAAA", "A".repeat(3500));
+    node.send(&large, "GET /v1/data").await.expect(503);
+    node.send(&ordinary, "GET /v1/data").await.expect(401);
     node.send(&key, "GET /v1/data").await.expect(200);
     drop(full);
-    node.send(&forged_token(), "GET /v1/data").await.expect(401);
+    node.send(&large, "GET /v1/data").await.expect(401);
 }

@@ -1,11 +1,13 @@
 //! Tests of tenant isolation through the HTTP API.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::{Value, json};
 
 use crate::api::access_test::{AuthServer, id_of};
+use crate::api::canaries_test::ONE_REGION;
 use crate::api::disclosure_test::key_allowing;
 use crate::model::access::Principal;
 use crate::model::change::{ConflictPolicy, Content, Delta, Replaces};
@@ -15,6 +17,7 @@ use crate::model::namespace::NamespaceChange;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::{Action, Query, Request};
 use crate::model::usage::Usage;
+use crate::node::kit::ports_on;
 use crate::node::test_cluster::feeds::parse_events;
 
 const GET: &str = "GET /v1/data/shop/registers/k";
@@ -392,7 +395,8 @@ async fn forwarded_requests_are_confined_to_the_tenant() {
 
 #[tokio::test(start_paused = true)]
 async fn dropping_a_tenant_removes_its_data_settings_and_keys() {
-    let node = AuthServer::start(None).await;
+    // A name is reusable only after every region has confirmed the drop.
+    let node = AuthServer::start_in(ONE_REGION, None, ports_on(&Arc::default())).await;
     let acme = node.key("role=admin&tenant=acme").await;
     let other = node.key("role=admin&tenant=acme2").await;
     for key in [&acme, &other] {
@@ -429,7 +433,7 @@ async fn dropping_a_tenant_removes_its_data_settings_and_keys() {
             .expect(204)
     };
     drop_tenant().await;
-    let restarted = node.restarted().await;
+    let restarted = node.restarted_in(ONE_REGION).await;
     for node in [&node, &restarted] {
         node.send(&acme, "GET /v1/data").await.expect(401);
         let listed = node.send(&node.login, "GET /v1/data").await.expect(200).json();

@@ -481,6 +481,7 @@ async fn manifest_format_follows_the_feature_level() {
 async fn cluster_restore_remembers_dropped_tenants() {
     let target = tempdir().unwrap();
     let source = region(1, &target, WRITER).start().await;
+    source[0].write("PUT /v1/data/shop/registers/k", "v").await;
     source[0].write("DELETE /v1/data/acme%2F", "").await;
     let tenant = "acme".parse().unwrap();
     let generation = source[0].handles().namespaces.tenant_generation(tenant);

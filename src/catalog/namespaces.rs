@@ -787,6 +787,6 @@ mod tests {
             })),
             ..NamespaceConfiguration::default()
         };
-        assert!(configuration.size_bytes() > entries * 2 * size_of::<String>());
+        assert!(configuration.size_bytes() > entries * 2 * limits::POLICY_MEMORY_FACTOR);
     }
 }

@@ -100,10 +100,22 @@ async fn forged_tokens_use_little_memory() {
     ];
     let node = setup.node.cluster.us();
     let before = node.peak_memory_bytes();
+    let ordinary = setup.token(TRUSTED, "", &format!("\"{}\"", "g".repeat(4000)));
     let attack = async |token: &str| {
         let form = format!("Action=AssumeRoleWithWebIdentity&RoleArn=any&WebIdentityToken={token}");
-        let sts = expect(401, setup.node.s3, "POST /", "", form.as_bytes());
-        tokio::join!(setup.send(401, token), sts);
+        let authorization = bearer(token);
+        let sts = exchange(connect(setup.node.s3).await, "POST /", "", form.as_bytes());
+        let native = exchange(
+            connect(setup.node.http).await,
+            "GET /v1/data",
+            &authorization,
+            b"",
+        );
+        // Large tokens are shed once their pool is full.
+        for (status, response) in join_all([sts, native]).await {
+            assert!([401, 503].contains(&status), "{response}");
+        }
+        setup.send(200, &ordinary).await;
     };
     join_all(tokens.iter().cycle().take(90).map(|token| attack(token))).await;
     let growth_mib = node.peak_memory_bytes().saturating_sub(before) >> 20;

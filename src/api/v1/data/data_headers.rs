@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::http::HeaderName;
 
-use crate::api::headers::{conflicting_values, display_name, elements, session, text};
+use crate::api::headers::{conflicting_values, display_name, elements, merge_session, text};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::state::DataApi;
@@ -90,7 +90,7 @@ impl DataHeaders {
                 let staleness = milliseconds(name, raw, limits::STALENESS_MS_MAX)?;
                 set_once(&mut self.staleness_max, staleness, name)?;
             }
-            "atoll-session" => self.session.merge(&session(sessions, raw)?),
+            "atoll-session" => merge_session(sessions, raw, &mut self.session)?,
             "atoll-session-fallback" => {
                 one_of(name, raw, &["forward"])?;
                 self.may_forward = true;

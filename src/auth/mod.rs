@@ -44,6 +44,9 @@ pub use key_file::{AuthKeyError, FILE_NAME};
 const SECRET_BYTES: usize = 32;
 /// Prefix that distinguishes a login name from an access key ID.
 const LOGIN_PREFIX: &str = "admin-";
+/// A login name stores the milliseconds of its expiry as two digits in this base. Each digit is a
+/// count of leading zeros, the only addition to a name that version 1.0.0 accepts.
+const LOGIN_MILLIS_BASE: usize = 32;
 
 /// Access key ID for anonymous S3 access. S3 clients require credentials to sign requests, even if
 /// the node has no access keys.
@@ -313,7 +316,11 @@ impl AuthKey {
         let version = self.oldest();
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         let expiry = now.as_secs() + limits::LOGIN_SECONDS;
-        let name = format!("{LOGIN_PREFIX}{}-{expiry}", version.number);
+        // The milliseconds distinguish this login from one that was revoked in the same second.
+        let millis = now.subsec_millis() as usize;
+        let high = "0".repeat(millis / LOGIN_MILLIS_BASE);
+        let low = "0".repeat(millis % LOGIN_MILLIS_BASE);
+        let name = format!("{LOGIN_PREFIX}{high}{}-{low}{expiry}", version.number);
         let proof = hmac::sign(&version.login_key, name.as_bytes());
         format!("{name}.{}", URL_SAFE_NO_PAD.encode(proof))
     }
@@ -323,6 +330,8 @@ impl AuthKey {
         let parts = name
             .strip_prefix(LOGIN_PREFIX)
             .and_then(|rest| rest.split_once('-'));
+        let zeros = |text: &str| text.len() - text.trim_start_matches('0').len();
+        let millis = parts.map_or(0, |(high, low)| zeros(high) * LOGIN_MILLIS_BASE + zeros(low));
         let parts =
             parts.and_then(|(number, expiry)| Some((number.parse().ok()?, expiry.parse::<u64>().ok()?)));
         let (number, expiry) = parts.ok_or(LoginError::Unknown)?;
@@ -339,7 +348,7 @@ impl AuthKey {
         if expiry - now > 2 * limits::LOGIN_SECONDS {
             return Err(LoginError::TooLong);
         }
-        Ok(WallTime::from_millis(expiry * 1000))
+        Ok(WallTime::from_millis(expiry * 1000 + millis.min(999) as u64))
     }
 }
 
@@ -465,6 +474,24 @@ mod tests {
                 auth_key.check_login(name, proof, wall(now)),
                 Err(LoginError::Unknown)
             );
+        }
+    }
+
+    #[test]
+    fn logins_in_one_second_are_ordered_and_compatible() {
+        let auth_key = parsed(&generate_line(1)).unwrap();
+        for millis in 0..1000 {
+            let login = auth_key.log_in(UNIX_EPOCH + Duration::from_millis(millis));
+            let (name, proof) = login.split_once('.').unwrap();
+            let until = WallTime::from_millis(limits::LOGIN_SECONDS * 1000 + millis);
+            assert_eq!(auth_key.check_login(name, proof, wall(1)), Ok(until));
+            // Version 1.0.0 parses exactly two numbers.
+            let numbers: Vec<u64> = name
+                .split('-')
+                .skip(1)
+                .map(|text| text.parse().unwrap())
+                .collect();
+            assert_eq!(numbers, [1, limits::LOGIN_SECONDS]);
         }
     }
 

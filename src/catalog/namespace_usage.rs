@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
+use crate::model::hlc::Hlc;
 use crate::model::ids::{Namespace, PartitionCount, PartitionId};
 use crate::model::limits;
 use crate::model::usage::{NamespaceUsage, Usage};
@@ -17,6 +18,43 @@ struct NamespaceCounts {
     /// Namespaces with any rows, including tombstones.
     with_rows: usize,
     with_data: usize,
+    /// The tenant's latest drop. Older namespaces belong to a predecessor and are not counted.
+    generation: Hlc,
+    /// Overhead of those older namespaces, in bytes.
+    inherited: u128,
+}
+
+impl NamespaceCounts {
+    fn record(&mut self, stored: &Namespace, before: Usage, after: Usage) {
+        if stored.generation() < self.generation {
+            let others = self.inherited.saturating_sub(before.overhead_bytes());
+            self.inherited = others.saturating_add(after.overhead_bytes());
+            return;
+        }
+        self.with_rows += usize::from(after != Usage::default());
+        self.with_rows -= usize::from(before != Usage::default());
+        self.with_data += usize::from(after.has_data());
+        self.with_data -= usize::from(before.has_data());
+    }
+
+    fn scan(rows: &NamespaceUsage, tenant: &Namespace, generation: Hlc) -> Self {
+        let mut counts = Self {
+            generation,
+            ..Self::default()
+        };
+        let following = rows.range::<Namespace, _>(tenant..);
+        for (stored, usage) in following.take_while(|(stored, _)| tenant.covers(stored)) {
+            if !stored.is_whole_tenant() {
+                counts.record(stored, Usage::default(), *usage);
+            }
+        }
+        counts
+    }
+
+    fn without_inherited(self, mut total: Usage) -> Usage {
+        total.footprint -= self.inherited.min(total.overhead_bytes());
+        total
+    }
 }
 
 /// Storage usage summed over partitions. Also keeps a count of each tenant's namespaces, so that
@@ -41,15 +79,14 @@ impl Totals {
     }
 
     fn set(&mut self, namespace: Namespace, usage: Usage) {
-        let count = |usage: Usage| [usage != Usage::default(), usage.has_data()].map(usize::from);
-        let (before, after) = (count(self.get(&namespace)), count(usage));
-        if before != after
-            && !namespace.is_whole_tenant()
+        let before = self.get(&namespace);
+        if !namespace.is_whole_tenant()
             && let Some(tenant) = namespace.whole_tenant()
         {
-            let counts = self.tenants.entry(tenant).or_default();
-            counts.with_rows = counts.with_rows + after[0] - before[0];
-            counts.with_data = counts.with_data + after[1] - before[1];
+            self.tenants
+                .entry(tenant)
+                .or_default()
+                .record(&namespace, before, usage);
         }
         put(&mut self.usage, namespace, usage);
     }
@@ -156,10 +193,50 @@ impl UsageTable {
     pub fn in_region(&self, namespace: &Namespace) -> Usage {
         let region = self.region.read();
         match &region.gathered {
-            // Each node has included the indexes in its report.
+            // Each node has included the indexes in its report, and excluded predecessors.
             Some(gathered) => gathered.get(namespace),
-            None => self.with_indexes(&region.local.usage, namespace),
+            None => {
+                let counts = region.local.tenants.get(namespace).copied().unwrap_or_default();
+                counts.without_inherited(self.with_indexes(&region.local.usage, namespace))
+            }
         }
+    }
+
+    /// Stops charging a tenant for the overhead and the number of the namespaces that are older than
+    /// its `generation`. Scans the tenant only once per generation.
+    pub fn advance_tenant(&self, tenant: &Namespace, generation: Hlc) {
+        let is_known = |region: &RegionUsage| {
+            generation
+                <= region
+                    .local
+                    .tenants
+                    .get(tenant)
+                    .map_or(Hlc::ZERO, |counts| counts.generation)
+        };
+        if is_known(&self.region.read()) {
+            return;
+        }
+        let mut region = self.region.write();
+        if !is_known(&region) {
+            let counts = NamespaceCounts::scan(&region.local.usage, tenant, generation);
+            region.local.tenants.insert(tenant.clone(), counts);
+        }
+    }
+
+    /// Subtracts the overhead of a tenant's predecessors from its `total` over `partitions`.
+    pub fn without_predecessors(
+        &self,
+        partitions: impl Iterator<Item = PartitionId>,
+        tenant: &Namespace,
+        generation: Hlc,
+        total: Usage,
+    ) -> Usage {
+        if generation == Hlc::ZERO {
+            return total;
+        }
+        partitions.fold(total, |rest, partition| {
+            NamespaceCounts::scan(&self.partition(partition), tenant, generation).without_inherited(rest)
+        })
     }
 
     /// Sets the overhead that each object of a bucket is charged for the bucket's search index.
@@ -255,6 +332,35 @@ mod tests {
         table.replace(P, NamespaceUsage::new());
         table.replace(Q, NamespaceUsage::new());
         assert!(table.region.read().local.usage.is_empty() && table.sum_over(all(), None).is_empty());
+    }
+
+    #[test]
+    fn tenant_is_charged_for_its_own_drops_but_not_for_predecessors() {
+        let table = UsageTable::new(PartitionCount::new(2).unwrap());
+        let shop: Namespace = "acme/shop".parse().unwrap();
+        let tenant = shop.whole_tenant().unwrap();
+        let tombstones = |footprint| Usage {
+            footprint,
+            ..Usage::default()
+        };
+        // The tenant was dropped at 5, and its successor dropped the namespace at 7.
+        let rows = [
+            (shop.clone(), tombstones(100)),
+            (shop.with_generation(Hlc(5)), tombstones(20)),
+            (shop.with_generation(Hlc(7)), tombstones(3)),
+            (tenant.clone(), tombstones(123)),
+        ];
+        table.update(P, rows.into());
+        table.advance_tenant(&tenant, Hlc(5));
+        assert_eq!(table.in_region(&tenant), tombstones(23));
+        assert_eq!(table.region.read().local.tenants[&tenant].with_rows, 2);
+        let reported = table.without_predecessors([P, Q].into_iter(), &tenant, Hlc(5), tombstones(123));
+        assert_eq!(reported, tombstones(23));
+        table.update(
+            P,
+            [(shop, tombstones(0)), (tenant.clone(), tombstones(23))].into(),
+        );
+        assert_eq!(table.in_region(&tenant), tombstones(23));
     }
 
     #[test]

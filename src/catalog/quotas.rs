@@ -11,6 +11,7 @@ use crate::model::chunk::ChunkOwner;
 use crate::model::generations::Generations;
 use crate::model::ids::{Namespace, PartitionCount, Tenant};
 use crate::model::limits;
+use crate::model::partition_set::PartitionScope;
 use crate::model::placement::PlacementName;
 use crate::model::usage::{ChunkBudget, Growth, NamespaceUsage, Quota, QuotaExceeded, Usage};
 
@@ -69,15 +70,41 @@ impl Quotas {
             return self.usage.in_region(stored);
         }
         let mut total = Usage::default();
-        for table in self
-            .engines
-            .read()
-            .values()
-            .filter_map(|table| table.usage.upgrade())
-        {
+        for engine in self.engines.read().values() {
+            let Some((table, namespaces)) = engine.usage.upgrade().zip(engine.namespaces.upgrade()) else {
+                continue;
+            };
+            table.advance_tenant(stored, namespaces.generations(|all| all.current(stored)));
             total += table.in_region(stored);
         }
         total
+    }
+
+    /// Returns the local usage in `scope` by client-visible name, without dropped namespaces. If `only`
+    /// is set, the result includes only that namespace.
+    pub(crate) fn current_usage(
+        &self,
+        scope: PartitionScope,
+        count: PartitionCount,
+        only: Option<&Namespace>,
+    ) -> NamespaceUsage {
+        let stored = match (scope, only) {
+            (PartitionScope::All, None) => self.usage.local_totals(),
+            _ => self.usage.sum_over(scope.partitions(count), only),
+        };
+        let mut found = NamespaceUsage::new();
+        for (name, mut usage) in stored {
+            if name.is_whole_tenant() {
+                let generation = self.namespaces.generations(|all| all.current(&name));
+                usage = self
+                    .usage
+                    .without_predecessors(scope.partitions(count), &name, generation, usage);
+            }
+            if !self.namespaces.is_dropped(&name) {
+                found.insert(name.without_generation(), usage);
+            }
+        }
+        found
     }
 
     /// Returns the usage of the dropped generations that still have rows on this node.
@@ -121,7 +148,11 @@ impl Quotas {
             }
             QuotaExceeded::new(holder, self.in_region(holder), quota)
         });
-        let exceeds_limit = |tenant: &Namespace| self.usage.exceeds_namespace_limit(namespace, tenant);
+        let exceeds_limit = |tenant: &Namespace| {
+            let generation = self.namespaces.generations(|all| all.current(tenant));
+            self.usage.advance_tenant(tenant, generation);
+            self.usage.exceeds_namespace_limit(namespace, tenant)
+        };
         let over_limit = tenant.as_ref().filter(|tenant| exceeds_limit(tenant));
         exhausted
             .chain(over_limit.map(|_| QuotaExceeded::Namespaces))

@@ -16,7 +16,6 @@ use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::record::{RecordType, RowId};
 use crate::model::request::Query;
 use crate::model::results::{PartitionDigest, QueryResult};
-use crate::model::usage::NamespaceUsage;
 use crate::partition::search::Searcher;
 use crate::partition::{conflict_log, objects, reading};
 use crate::ports::clock::{Clock as _, ClusterClock};
@@ -155,16 +154,7 @@ impl Reader {
             Query::Configuration(namespace) => QueryResult::Configuration(self.namespaces.get(namespace)),
             Query::Summaries(tenant) => QueryResult::Summaries(self.namespaces.summaries(*tenant)),
             Query::Namespaces(only) => {
-                let stored = match (scope, only) {
-                    (PartitionScope::All, None) => self.quotas.usage.local_totals(),
-                    _ => self.quotas.usage.sum_over(scope.partitions(count), only.as_ref()),
-                };
-                let current = stored
-                    .into_iter()
-                    .filter(|(name, _)| !self.namespaces.is_dropped(name));
-                let mut found: NamespaceUsage = current
-                    .map(|(name, usage)| (name.without_generation(), usage))
-                    .collect();
+                let mut found = self.quotas.current_usage(scope, count, only.as_ref());
                 if only.is_none() {
                     for namespace in self.namespaces.configured() {
                         found.entry(namespace).or_default();

@@ -377,6 +377,7 @@ fn check_limits(
     // Tenants cannot prevent each other, or the operator, from having one pending erasure.
     let is_guaranteed = pending
         .iter()
+        .filter(|erasure| Some(erasure.id) > dropped)
         .all(|erasure| erasure.job.scope.namespace.whole_tenant() != tenant);
     let (holder, limit) = if of_tenant >= limits::TENANT_ERASURES_PENDING_MAX {
         ("tenant", limits::TENANT_ERASURES_PENDING_MAX)
@@ -423,5 +424,39 @@ impl Worker for JobWorker {
             self.workers.iter().for_each(|worker| worker.notify_one());
         }
         result.map(|()| Next::Scheduled).map_err(external)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::hlc::WallTime;
+    use crate::model::ids::PartitionCount;
+
+    #[test]
+    fn every_tenant_can_start_one_erasure_in_a_full_cluster() {
+        let tenant = |number: usize| format!("tenant{number}").parse::<Tenant>().unwrap();
+        let id = ErasureId::new(WallTime::from_millis(1), 0);
+        let erasure = |number: usize| {
+            let job = Job {
+                scope: Scope {
+                    namespace: Namespace::for_tenant(tenant(number)),
+                    keys: Keys::All,
+                },
+                origin: "us".parse().unwrap(),
+                requested_at: WallTime::from_millis(1),
+                regions: BTreeSet::new(),
+            };
+            Erasure::new(id, job, PartitionCount::new(2).unwrap())
+        };
+        let mut pending: Vec<Erasure> = (0..limits::ERASURES_PENDING_MAX)
+            .map(|index| erasure(index % 8))
+            .collect();
+        assert!(check_limits(&pending, None, None).is_ok());
+        assert!(check_limits(&pending, Some(tenant(8)), None).is_ok());
+        pending.push(erasure(8));
+        assert!(check_limits(&pending, Some(tenant(8)), None).is_err());
+        // The erasure of a predecessor does not count.
+        assert!(check_limits(&pending, Some(tenant(8)), Some(id)).is_ok());
     }
 }

@@ -144,7 +144,8 @@ networkPolicy:
   #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: shop}}
   #  - ipBlock: {cidr: 203.0.113.0/24}
   # Peers that can reach the HTTP port if serviceMonitor is enabled. Any pod can have these labels,
-  # so select the namespace of your Prometheus in a shared Kubernetes cluster.
+  # so select the namespace of your Prometheus in a shared Kubernetes cluster. These peers can also
+  # reach the status port of the name servers.
   scrapers:
     - namespaceSelector: {}
       podSelector:

@@ -90,4 +90,25 @@ spec:
   selector: {{ $selector }}
   ports:
     - {name: http, port: 8053}
+{{- if .Values.networkPolicy.enabled }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $name | quote }}
+  labels: {{- include "atoll.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{ $selector }}
+  policyTypes: [Ingress]
+  ingress:
+    # Allow queries from any resolver.
+    - ports: [{port: 5353, protocol: UDP}, {port: 5353, protocol: TCP}]
+    - ports: [{port: 8053, protocol: TCP}]
+      from:
+        - podSelector: {}
+        {{- with .Values.networkPolicy.scrapers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+{{- end }}
 {{- end }}

@@ -192,7 +192,8 @@ impl Feed {
     async fn request(&self, partition: PartitionId, request: LogRequest) -> Result<LogPage, RegionError> {
         let page = self.feeds.log.request(partition, request).await?;
         let reason = if page.has_gap {
-            "the log in this region does not reach back to the position of the feed"
+            "unread changes were removed from the log in this region, by an erasure or because they \
+             exceeded the retention limits or the tenant's allowance"
         } else if page.repaired_at > self.cursor.started_at {
             "this region has repaired rows since the feed started, and repairs are not in the log"
         } else {

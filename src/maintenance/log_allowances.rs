@@ -12,17 +12,21 @@ use tokio::time::Instant;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::maintenance::holds::Holds;
 use crate::maintenance::redaction::{Readers, Redactor, Selection};
+use crate::model::change::{Change, Commit};
 use crate::model::erasure::{Keys, Scope};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{LogIndex, Namespace, PartitionId};
 use crate::ports::store::Store;
 use crate::storage::partition::visit_commits;
 use crate::supervision::Failure;
+use crate::wire::codec;
 
 /// The smallest allowance, which keeps feeds usable under a tiny quota.
 const ALLOWANCE_BYTES_MIN: u64 = 1 << 20;
 /// Number of tenants whose allowances always fit into `consumer_retention_bytes`.
 const SHARES: u64 = 4;
+/// Ratio of `consumer_retention_bytes` to the allowance of a system namespace.
+const SYSTEM_SHARES: u64 = 16;
 /// Number of spans in a full account, which trades memory for precision.
 const SPANS: u64 = 256;
 /// Time per pass for charging, and again for redacting, so that truncations stay on schedule.
@@ -36,15 +40,31 @@ struct Span {
     bytes: u64,
 }
 
-/// Identifies an account. A tenant has one for its feeds, and a larger one for sinks.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct AccountId {
-    tenant: Namespace,
-    /// The readers that still receive the changes beyond the allowance.
-    readers: Readers,
+/// What an account retains changes for. The allowance for sinks is the larger one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Feeds,
+    Sinks,
 }
 
-/// The retained changes of one tenant.
+impl Purpose {
+    /// Returns the readers that still receive the changes beyond the allowance.
+    fn protected_readers(self) -> Readers {
+        match self {
+            Self::Feeds => Readers::BackupsAndSinks,
+            Self::Sinks => Readers::Backups,
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct AccountId {
+    /// A whole tenant or a system namespace.
+    owner: Namespace,
+    purpose: Purpose,
+}
+
+/// The retained changes of one owner.
 #[derive(Clone, Default)]
 struct Account {
     /// Oldest first.
@@ -137,19 +157,17 @@ impl LogAllowances {
         let measure = move |store: &dyn Store| {
             let mut charges = Vec::new();
             let visited = visit_commits(store, partition, first..end, |index, commit| {
-                for change in commit.changes.iter().filter(|change| !change.is_redacted()) {
-                    let span = Span {
-                        partition,
-                        entries: index..index.next(),
-                        bytes: change.size_bytes() as u64,
-                    };
-                    charges.extend(
-                        change
-                            .record
-                            .namespace
-                            .whole_tenant()
-                            .map(|tenant| (tenant, span)),
-                    );
+                for (change, bytes) in commit.changes.iter().zip(logged_sizes(commit)) {
+                    if !change.is_redacted()
+                        && let Some(owner) = owner_of(&change.record.namespace)
+                    {
+                        let span = Span {
+                            partition,
+                            entries: index..index.next(),
+                            bytes: bytes as u64,
+                        };
+                        charges.push((owner, span));
+                    }
                 }
                 ControlFlow::Continue(())
             });
@@ -158,11 +176,11 @@ impl LogAllowances {
         let (charges, next): (Vec<(Namespace, Span)>, LogIndex) =
             self.redactor.database.run(measure).await??;
         self.uncharged[0] = (partition, next);
-        for (tenant, span) in charges {
-            for readers in [Readers::BackupsAndSinks, Readers::Backups] {
+        for (owner, span) in charges {
+            for purpose in [Purpose::Feeds, Purpose::Sinks] {
                 let id = AccountId {
-                    tenant: tenant.clone(),
-                    readers,
+                    owner: owner.clone(),
+                    purpose,
                 };
                 let allowance = allowance(&self.namespaces, holds, &id);
                 self.accounts
@@ -204,21 +222,21 @@ impl LogAllowances {
         while idle_steps < self.excess.len() && Instant::now() < deadline {
             self.excess.rotate_left(1);
             let (id, span) = &mut self.excess[0];
-            if id.readers == Readers::Backups && !is_filling_up(holds) {
+            if id.purpose == Purpose::Sinks && !is_filling_up(holds) {
                 idle_steps += 1;
                 continue;
             }
             let selection = Selection {
                 partition: span.partition,
                 scope: Scope {
-                    namespace: id.tenant.clone(),
+                    namespace: id.owner.clone(),
                     keys: Keys::All,
                 },
                 through: self
                     .redactor
                     .partitions
                     .read(span.partition, |view| view.vector.clone()),
-                readers: id.readers,
+                readers: id.purpose.protected_readers(),
             };
             // A partition without a quorum must not hold up the retention of the other partitions.
             let step = tokio::time::timeout(
@@ -232,6 +250,24 @@ impl LogAllowances {
     }
 }
 
+/// Returns the owner of the changes in `namespace`. Tenants also write to the system namespaces, for
+/// example by changing settings. No feed or sink reads those, so one allowance serves all tenants.
+fn owner_of(namespace: &Namespace) -> Option<Namespace> {
+    if namespace.is_system() {
+        return Some(namespace.clone());
+    }
+    namespace.whole_tenant()
+}
+
+/// Returns the size in bytes of each change, including its notifications.
+fn logged_sizes(commit: &Commit) -> Vec<usize> {
+    let mut sizes: Vec<usize> = commit.changes.iter().map(Change::size_bytes).collect();
+    for (number, notification) in &commit.notifications {
+        sizes[*number] += codec::encode(notification).len();
+    }
+    sizes
+}
+
 /// Returns whether a sink's backlog may soon expire the cursors of all tenants.
 fn is_filling_up(holds: &Holds) -> bool {
     let limit = holds.options.consumer_retention_bytes;
@@ -240,11 +276,14 @@ fn is_filling_up(holds: &Holds) -> bool {
 
 /// Returns the size of the changes that a node retains in an account.
 fn allowance(namespaces: &NamespaceCatalog, holds: &Holds, id: &AccountId) -> u64 {
+    if id.owner.is_system() {
+        return ALLOWANCE_BYTES_MIN.max(holds.options.consumer_retention_bytes / SYSTEM_SHARES);
+    }
     // A sink cannot recover from a snapshot as a feed can, so a small quota does not limit its backlog.
-    if id.readers == Readers::Backups {
+    if id.purpose == Purpose::Sinks {
         return allowance_for(None, holds);
     }
-    allowance_for(namespaces.read(&id.tenant, |config| config.quota.bytes), holds)
+    allowance_for(namespaces.read(&id.owner, |config| config.quota.bytes), holds)
 }
 
 fn allowance_for(quota_bytes: Option<u64>, holds: &Holds) -> u64 {

@@ -421,6 +421,7 @@ impl<'a> Pipeline<'a> {
         let mut behind = Vec::new();
         for (&tenant, backlog) in &self.backlogs {
             backlog.lower(&mut consumer.cursor.position);
+            // Beyond the limit, the cursor stays empty, and the tenant restarts from the lowest position.
             let mut cursor = Cursor::default();
             if behind.len() < STORED_POSITIONS_MAX {
                 cursor.position.clone_from(&self.read);

@@ -149,3 +149,25 @@ async fn retained_changes_are_bounded_by_the_quota_of_their_tenant() {
     assert_has_all_events(tenants, &tenants.victim, "consumer=parked").await;
     tenants.cluster.stop_and_verify().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_to_settings_do_not_fill_the_retained_log() {
+    let tenants = &Tenants::start(1, 1, "[replication]\nconsumer_retention_bytes = 8388608").await;
+    park_consumer(tenants, &tenants.victim).await;
+    write_interleaved(tenants, &tenants.victim, &tenants.attacker).await;
+    for number in 0..150 {
+        let resources: Vec<String> = (0..22)
+            .map(|part| format!("arn:aws:s3:::attacker/{part}/{number:0800}"))
+            .collect();
+        let denial =
+            json!({"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": resources});
+        tenants.set_bucket_policy(json!([denial])).await;
+    }
+    wait_until("the log has shrunk", async || {
+        let status = tenants.cluster.us().status().await;
+        check(status["log_bytes"].as_u64().unwrap() <= 2 << 20, status)
+    })
+    .await;
+    assert_has_all_events(tenants, &tenants.victim, "consumer=parked").await;
+    tenants.cluster.stop_and_verify().await;
+}

@@ -96,6 +96,11 @@ pub(crate) async fn check(
     if caller.grant.allows(required, resource) {
         return Ok((caller, namespace));
     }
+    let is_whole_tenant = namespace.as_ref().is_some_and(Namespace::is_whole_tenant);
+    if is_whole_tenant && required == Role::Admin && caller.grant.tenant.is_some() {
+        let detail = "changing or dropping a tenant requires a cluster admin: ask one to make this change";
+        return Err(Problem::new(Code::Forbidden, detail));
+    }
     let (required, actual) = (required.name(), caller.grant.role.name());
     let Some(id) = caller.principal.username() else {
         let hint = match headers.get(header::AUTHORIZATION) {

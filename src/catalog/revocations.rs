@@ -1,7 +1,8 @@
 //! A node's cache of the revoked sessions.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
 use tokio::sync::Mutex;
@@ -10,12 +11,20 @@ use tokio::time::Instant;
 use crate::auth::AuthKey;
 use crate::auth::revocation::SignedRevocations;
 use crate::auth::session::Origin;
-use crate::model::access::{RevocationScope, RevokedSessions, SessionOwner};
+use crate::model::access::{Revocation, RevocationScope, RevokedSessions, SessionOwner, SessionSelector};
 use crate::model::hlc::WallTime;
 use crate::model::ids::Tenant;
 use crate::model::record::RecordId;
 use crate::model::rows::RegisterRow;
 use crate::wire::access_key;
+
+/// A revocation that waits for the next write of its list. Dropping it leaves the queue.
+pub(crate) struct QueuedRevocation {
+    pub(crate) selector: SessionSelector,
+    pub(crate) revocation: Revocation,
+    /// Accessed only under the list's write lock.
+    pub(crate) is_written: AtomicBool,
+}
 
 #[derive(Default)]
 struct CachedList {
@@ -24,6 +33,7 @@ struct CachedList {
     /// The revocations in the record that are signed with the newest version of `auth.key`.
     stored: RevokedSessions,
     next_write: Arc<Mutex<Option<Instant>>>,
+    queue: Vec<Weak<QueuedRevocation>>,
 }
 
 /// The revocation lists of all scopes.
@@ -68,6 +78,35 @@ impl RevocationCatalog {
             .get(&scope)
             .map(|list| list.known.clone())
             .unwrap_or_default()
+    }
+
+    /// Queues a revocation for the next write of a list.
+    pub(crate) fn enqueue(
+        &self,
+        scope: RevocationScope,
+        selector: SessionSelector,
+        revocation: Revocation,
+    ) -> Arc<QueuedRevocation> {
+        let queued = Arc::new(QueuedRevocation {
+            selector,
+            revocation,
+            is_written: AtomicBool::new(false),
+        });
+        let mut lists = self.0.write();
+        let queue = &mut lists.entry(scope).or_default().queue;
+        queue.retain(|entry| entry.strong_count() > 0);
+        queue.push(Arc::downgrade(&queued));
+        queued
+    }
+
+    /// Returns the unwritten revocations. They stay queued, in case the write fails or is canceled.
+    pub(crate) fn unwritten(&self, scope: RevocationScope) -> Vec<Arc<QueuedRevocation>> {
+        let lists = self.0.read();
+        let queue = lists.get(&scope).into_iter().flat_map(|list| &list.queue);
+        queue
+            .filter_map(Weak::upgrade)
+            .filter(|queued| !queued.is_written.load(Ordering::Relaxed))
+            .collect()
     }
 
     /// Returns the lock for writes to a list, which holds the earliest time of the next write.

@@ -209,7 +209,14 @@ pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Ou
                         "--wait applies only to access keys: omit it".to_owned(),
                     ));
                 }
-                client.revoke_sessions(&id).await?;
+                let scope = client.revoke_sessions(&id).await?;
+                let covered = match scope.as_deref() {
+                    Some("cluster") => "matching credentials of all tenants and of the cluster",
+                    Some("tenant") => "only credentials issued within your tenant",
+                    _ => "only your own credentials; to revoke others, ask an admin",
+                };
+                let line = format!("recorded a revocation for {id}: it covers {covered}");
+                context.show(&serde_json::json!({"id": id, "scope": scope}), &line)?;
                 return Ok(Outcome::Success);
             }
             let (_, revoked) = client.revoke_access_key(&id).await?;

@@ -3,6 +3,7 @@
 //! Each key is a register in `_iam`. Key records are never deleted, so that no ID is reused.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout};
@@ -42,6 +43,8 @@ const RESTORE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const STALE_KEYS_AGE: Duration = Duration::from_secs(15 * 60);
 /// Minimum interval between a node's writes of one revocation list. Limits a tenant to 500 KB/s.
 const REVOCATION_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of revocations that are added to a list before other tasks may run.
+const REVOCATIONS_PER_YIELD: usize = 16;
 /// Maximum wait for the changes covered by the caller's session token.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -272,7 +275,8 @@ impl AccessKeys {
         self.write_revocations(scope, Some((selector, revocation))).await
     }
 
-    /// Writes all known revocations of a scope. Concurrent writes remain as siblings.
+    /// Writes all known and queued revocations of a scope, so a request waits for at most two
+    /// successful writes. Concurrent writes remain as siblings.
     async fn write_revocations(
         &self,
         scope: RevocationScope,
@@ -280,7 +284,14 @@ impl AccessKeys {
     ) -> Result<(), RegionError> {
         let auth_key = self.auth_key()?;
         let catalog = &self.access.revocations;
+        let own = added.map(|(selector, revocation)| catalog.enqueue(scope, selector, revocation));
         let mut next_write = catalog.write_lock(scope).lock_owned().await;
+        if own
+            .as_ref()
+            .is_some_and(|own| own.is_written.load(Ordering::Relaxed))
+        {
+            return Ok(());
+        }
         if let Some(time) = *next_write {
             sleep_until(time).await;
         }
@@ -290,8 +301,12 @@ impl AccessKeys {
         catalog.apply(auth_key, &record, &row);
         let mut list = catalog.list(scope);
         list.expire(self.clock.now());
-        if let Some((selector, revocation)) = added {
-            list.add(selector, revocation);
+        let batch = catalog.unwritten(scope);
+        for chunk in batch.chunks(REVOCATIONS_PER_YIELD) {
+            for queued in chunk {
+                list.add(queued.selector, queued.revocation);
+            }
+            tokio::task::yield_now().await;
         }
         let payload = SignedRevocations::sign(auth_key, scope, list);
         self.iam.replace(record, Some(payload.into()), &row).await?;
@@ -299,6 +314,9 @@ impl AccessKeys {
         self.replicas
             .catch_up_with_region(PartitionScope::Partition(SYSTEM_PARTITION))
             .await?;
+        for queued in batch {
+            queued.is_written.store(true, Ordering::Relaxed);
+        }
         Ok(())
     }
 

@@ -122,7 +122,7 @@ async fn operators_allow_and_cap_object_lock() {
     put(403, "?object-lock=", &default_retention(1)).await;
     cap(30).await;
     let raised = br#"{"max_retention_days": 99}"#;
-    expect(
+    let text = expect(
         403,
         tenants.http,
         "PUT /v1/data/%2F",
@@ -130,6 +130,7 @@ async fn operators_allow_and_cap_object_lock() {
         raised,
     )
     .await;
+    assert!(text.contains("requires a cluster admin"), "{text}");
     put(403, "?object-lock=", &default_retention(31)).await;
     put(200, "?object-lock=", &default_retention(1)).await;
     put(200, "/a", "x").await;
@@ -145,6 +146,59 @@ async fn operators_allow_and_cap_object_lock() {
     let headers = "Content-Type: multipart/form-data; boundary=x\r\n";
     let text = expect(403, tenants.s3, "POST /attacker", headers, form.as_bytes()).await;
     assert!(text.contains("Object Lock"), "{text}");
+}
+
+#[tokio::test]
+async fn multipart_completion_respects_a_lowered_cap() {
+    let tenants = Tenants::start(1, 1, "").await;
+    let send = async |status: u16, target: &str, body: &str| {
+        expect(
+            status,
+            tenants.s3,
+            &tenants.attacker.presign(target),
+            "",
+            body.as_bytes(),
+        )
+        .await
+    };
+    let cap = async |days: u32| {
+        let body = json!({"max_retention_days": days}).to_string();
+        tenants
+            .cluster
+            .us()
+            .call("PUT", "/v1/data/attacker%2F", body)
+            .await
+            .expect(200);
+    };
+    cap(30).await;
+    let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    send(200, "PUT /attacker?versioning=", versioning).await;
+    let enabled =
+        "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled></ObjectLockConfiguration>";
+    send(200, "PUT /attacker?object-lock=", enabled).await;
+    let hold = [("x-amz-object-lock-legal-hold", "ON")];
+    let create = tenants
+        .attacker
+        .presign_with_headers("POST /attacker/a?uploads=", &hold);
+    let created = expect(
+        200,
+        tenants.s3,
+        &create,
+        "x-amz-object-lock-legal-hold: ON\r\n",
+        b"",
+    )
+    .await;
+    let rest = created.split_once("<UploadId>").unwrap().1;
+    let id = rest.split_once('<').unwrap().0;
+    send(200, &format!("PUT /attacker/a?partNumber=1&uploadId={id}"), "x").await;
+    let complete = format!("POST /attacker/a?uploadId={id}");
+    let parts = "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber>\
+                 <ETag>\"9dd4e461268c8034f5c8564e155c67a6\"</ETag></Part></CompleteMultipartUpload>";
+    cap(0).await;
+    let text = send(403, &complete, parts).await;
+    assert!(text.contains("Object Lock"), "{text}");
+    cap(30).await;
+    send(200, &complete, parts).await;
 }
 
 const CREATE_KEY: &str = "/v1/cluster/keys?name=new&role=admin&tenant=victim";

@@ -1,9 +1,12 @@
 //! Revocation of sessions, and audit entries that are relayed out of a placement.
 
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::harness::tenants::{Key, Tenants, connect, exchange, expect};
-use crate::harness::{check, wait_until};
+use crate::harness::{atoll_command, check, wait_until};
 
 /// Signs in to the console, and returns the headers of the session.
 async fn sign_in(port: u16, key: &Key) -> String {
@@ -121,4 +124,48 @@ async fn relayed_audit_entries_omit_keys_if_transit_is_forbidden() {
         entries.contains("people/?") && !entries.contains("canary"),
         "{entries}"
     );
+}
+
+async fn limited_key(tenants: &Tenants) -> Key {
+    tenants
+        .key_with_policy(json!([{"Effect": "Allow", "Action": "s3:GetObject", "Resource": "*"}]))
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn flood_of_revocations_does_not_delay_sign_out() {
+    let tenants = Tenants::start(1, 1, "").await;
+    let http = tenants.http;
+    let bearer = limited_key(&tenants).await.bearer();
+    let session = sign_in(http, &tenants.attacker).await;
+    let bodies: Vec<_> = (1..=150_u32)
+        .map(|id| json!({"id": format!("temp{id:016x}")}).to_string())
+        .collect();
+    let flood = bodies
+        .iter()
+        .map(|body| expect(204, http, "POST /v1/auth/revoke", &bearer, body.as_bytes()));
+    let sign_out = expect(204, http, "DELETE /v1/auth/session", &session, b"");
+    let started = Instant::now();
+    join_all(flood.chain([sign_out])).await;
+    // One write per revocation would take 15 seconds.
+    assert!(started.elapsed() < Duration::from_secs(10));
+    expect(401, http, "GET /v1/data", &session, b"").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn key_revoke_prints_which_credentials_it_covers() {
+    let tenants = Tenants::start(1, 1, "").await;
+    let limited = limited_key(&tenants).await;
+    for (key, covered) in [(&limited, "your own"), (&tenants.victim, "your tenant")] {
+        let output = atoll_command()
+            .env("ATOLL_KEY", format!("{}.{}", key.id, key.secret))
+            .args(["key", "revoke", "temp0000000000000001", "--endpoint"])
+            .arg(tenants.cluster.us().url())
+            .output()
+            .unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stdout).contains(covered),
+            "{output:?}"
+        );
+    }
 }

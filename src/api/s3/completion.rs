@@ -23,7 +23,7 @@ use crate::api::s3::multipart::{
     UploadHead, all_parts, map_missing_upload, remove_rows, row, rows, upload_bucket, write_parts,
 };
 use crate::api::s3::objects::{Written, write_version};
-use crate::api::s3::{acl, combined, lifecycle};
+use crate::api::s3::{acl, combined, lifecycle, lock};
 use crate::model::errors::RegionError;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
@@ -220,6 +220,7 @@ pub(super) async fn complete(
     };
     call.check_upload(&bucket, &key, &initiated.1)?;
     acl::check_upload(&bucket.settings, &initiated.1)?;
+    lock::check_upload(call, &bucket, initiated.1.lock())?;
     let (conditions, target) = (
         Conditions::for_target(call, &call.head.headers),
         call.bucket().await?,

@@ -167,6 +167,14 @@ fn check_tenant_limit(call: &Call, bucket: &Namespace, retention: Option<Retenti
     Ok(call.api.namespaces.check_retention(bucket, days)?)
 }
 
+/// Checks the lock of a multipart upload again, because the tenant's limit may have been lowered.
+pub(super) fn check_upload(call: &Call, bucket: &OpenBucket, lock: Lock) -> Result<(), S3Error> {
+    if lock.retention.is_some() || lock.has_legal_hold {
+        check_tenant_limit(call, &bucket.name, lock.retention)?;
+    }
+    Ok(())
+}
+
 fn parse_hold(status: &str) -> Result<bool, &'static str> {
     match status {
         "ON" => Ok(true),

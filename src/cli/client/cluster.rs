@@ -536,12 +536,12 @@ impl Client {
         self.change_access_key(request, "revoke the key").await
     }
 
-    /// Revokes temporary credentials, or all sessions of an access key or user.
-    pub(crate) async fn revoke_sessions(&self, id: &str) -> Result<(), ClientError> {
+    /// Revokes temporary credentials, or all sessions of an access key or user. Returns the scope.
+    pub(crate) async fn revoke_sessions(&self, id: &str) -> Result<Option<String>, ClientError> {
         let body = serde_json::json!({ "id": id });
         let request = Request::json(Method::POST, RequestPath::new("/v1/auth/revoke"), &body);
-        self.send(request, &|| "revoke the sessions".to_owned()).await?;
-        Ok(())
+        let response = self.send(request, &|| "revoke the sessions".to_owned()).await?;
+        Ok(response.header("atoll-revocation-scope"))
     }
 
     /// Revokes the client's own session. Succeeds if the session has already ended.

@@ -47,16 +47,28 @@ impl Key {
 
     /// Presigns `target`, which is a method and a path with at most one `name=value` parameter.
     pub(crate) fn presign(&self, target: &str) -> String {
+        self.presign_with_headers(target, &[])
+    }
+
+    /// Presigns `target` and `x-amz-*` headers, which must be sorted and have lowercase names.
+    pub(crate) fn presign_with_headers(&self, target: &str, headers: &[(&str, &str)]) -> String {
+        let names: String = headers.iter().flat_map(|&(name, _)| [";", name]).collect();
+        let lines: String = headers
+            .iter()
+            .flat_map(|&(name, value)| [name, ":", value, "\n"])
+            .collect();
+        let encoded_names = names.replace(';', "%3B");
         let (method, address) = target.split_once(' ').unwrap();
         let (path, parameter) = address.split_once('?').unwrap_or((address, ""));
         let (now, scope) = signing_scope();
         let credential = format!("{}/{scope}", self.id).replace('/', "%2F");
         let query = format!(
             "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={credential}&X-Amz-Date={now}\
-             &X-Amz-Expires=3600&X-Amz-SignedHeaders=host&{parameter}"
+             &X-Amz-Expires=3600&X-Amz-SignedHeaders=host{encoded_names}&{parameter}"
         );
         let query = query.trim_end_matches('&');
-        let canonical = format!("{method}\n{path}\n{query}\nhost:localhost\n\nhost\nUNSIGNED-PAYLOAD");
+        let canonical =
+            format!("{method}\n{path}\n{query}\nhost:localhost\n{lines}\nhost{names}\nUNSIGNED-PAYLOAD");
         let hash = HEXLOWER.encode(digest::digest(&digest::SHA256, canonical.as_bytes()).as_ref());
         let signature = self.sign(&scope, &format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{hash}"));
         format!("{method} {path}?{query}&X-Amz-Signature={signature}")

@@ -78,7 +78,8 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         Post,
         "/v1/auth/revoke",
         "Revokes temporary credentials, or all current sessions of an access key or user.\n\n\
-         Affects only the caller's own credentials or, for an admin, those of its tenant.",
+         Affects only the caller's own credentials or, for an admin, those of its tenant. \
+         The response header `Atoll-Revocation-Scope` is `own`, `tenant` or `cluster`.",
         Auth(Some(Role::Reader), |request| Box::pin(revoke::revoke(request))),
         Reveals::Nothing,
     )

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::http::header;
+use axum::http::{HeaderValue, header};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -40,7 +40,23 @@ pub(super) async fn revoke(request: &AuthRequest<'_>) -> HttpResult {
     }
     Box::pin(request.access_keys.revoke_sessions(scope, selector, revocation)).await?;
     request.audit(("auth.revoke", &id), Ok(&caller), None).await;
-    Ok(responses::no_content())
+    // Depends only on the caller and the request, so it does not reveal whether the ID exists.
+    let covered = match scope {
+        RevocationScope::Cluster => "cluster",
+        RevocationScope::Tenant(_) if manages_sessions(&caller) => "tenant",
+        RevocationScope::Tenant(_) => "own",
+    };
+    let mut response = responses::no_content();
+    response
+        .headers_mut()
+        .insert("atoll-revocation-scope", HeaderValue::from_static(covered));
+    Ok(response)
+}
+
+/// Returns whether the caller may revoke the sessions of others.
+fn manages_sessions(caller: &Caller) -> bool {
+    let grant = &caller.grant;
+    grant.role == Role::Admin && grant.policies.is_empty() && grant.namespaces.is_none()
 }
 
 fn parse_selector(text: &str) -> Result<SessionSelector, Problem> {
@@ -76,7 +92,7 @@ fn authorize(
             ));
         }
     };
-    if grant.role != Role::Admin || !grant.policies.is_empty() || grant.namespaces.is_some() {
+    if !manages_sessions(caller) {
         if selector.owner.is_some_and(|owner| owner != own) {
             let detail = "you can revoke only your own sessions: use an admin key without a policy";
             return Err(Problem::new(Code::Forbidden, detail));

@@ -85,7 +85,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     )
     .responses(
         410,
-        "The log does not reach back to the cursor or time",
+        "Changes after the cursor or time were erased or are no longer retained",
         Content::Other("application/problem+json"),
     ),
     Endpoint::new(

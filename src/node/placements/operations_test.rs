@@ -149,7 +149,7 @@ async fn placement_follows_roles_and_pauses() {
             .handles
             .peers
             .links()
-            .all(|link| link.is_paused() && !link.is_up())
+            .all(|link| link.is_paused() && link.outbound().is_none())
     })
     .await;
     let rejected = b

@@ -16,9 +16,8 @@ use crate::model::vector::Dot;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
 
-/// Minimum divisor of an inbox's size. That share holds one batch that is being written and the
-/// next. A longer queue would only delay other partitions' writes.
-const INBOX_SHARES_MIN: usize = 8;
+/// Minimum divisor of an inbox's size. Unapplied commits beyond that share would only use memory.
+const INBOX_SHARES_MIN: usize = 4;
 /// Time after which a partition no longer delays the lane, which may carry its dependencies.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum unapplied bytes across partitions. All other writes queue behind these bytes for the disk.

@@ -86,7 +86,7 @@ async fn fetch_tries_known_holder_then_other_nodes() {
 
 #[tokio::test(start_paused = true)]
 async fn long_fetch_continues_while_the_partition_applies_it() {
-    for (is_applying, expected_offers) in [(true, 20), (false, 4)] {
+    for (is_applying, expected_offers) in [(true, 20), (false, 8)] {
         let node = TestNode::start(1, &[("eu", 1)]).await;
         let mut streams = connect(&node, "eu-1");
         let fetcher = Fetcher::from(&*node.handles);

@@ -96,10 +96,21 @@ pub(crate) async fn check(
     if caller.grant.allows(required, resource) {
         return Ok((caller, namespace));
     }
-    let is_whole_tenant = namespace.as_ref().is_some_and(Namespace::is_whole_tenant);
+    Err(denial(security, headers, &caller, required, resource))
+}
+
+/// Returns the error for a caller that does not have the `required` role for `resource`.
+fn denial(
+    security: &Security,
+    headers: &HeaderMap,
+    caller: &Caller,
+    required: Role,
+    resource: Resource<'_>,
+) -> Problem {
+    let is_whole_tenant = matches!(resource, Resource::Namespace(namespace) if namespace.is_whole_tenant());
     if is_whole_tenant && required == Role::Admin && caller.grant.tenant.is_some() {
         let detail = "changing or dropping a tenant requires a cluster admin: ask one to make this change";
-        return Err(Problem::new(Code::Forbidden, detail));
+        return Problem::new(Code::Forbidden, detail);
     }
     let (required, actual) = (required.name(), caller.grant.role.name());
     let Some(id) = caller.principal.username() else {
@@ -110,10 +121,10 @@ pub(crate) async fn check(
             }
             None => CREDENTIALS_HINT,
         };
-        return Err(Problem::unauthenticated(format!(
+        return Problem::unauthenticated(format!(
             "this request requires the {required} role, but anonymous clients have the {actual} \
              role: {hint}"
-        )));
+        ));
     };
     let scope = match resource {
         Resource::Cluster => " for the whole cluster",
@@ -133,7 +144,7 @@ pub(crate) async fn check(
     let detail = format!(
         "this request requires the {required} role{scope}, which {kind} {id} does not have: {advice}"
     );
-    Err(Problem::new(Code::Forbidden, detail))
+    Problem::new(Code::Forbidden, detail)
 }
 
 /// Returns the policy condition values that are available for every request.

@@ -192,17 +192,15 @@ async fn run(
     let (caller, namespace) = checked?;
     drop(unidentified);
     let _head = charge_head(api, endpoint.handler, &caller, head_bytes)?;
-    if !matches!(endpoint.handler, Handler::Probe(_)) {
+    let is_probe = matches!(endpoint.handler, Handler::Probe(_));
+    if !is_probe {
         let owner = access::connection_owner(caller.principal, caller.usage.as_ref());
         server::claim_connection(&parts.extensions, owner)?;
     }
     let request_parts = (&parts.headers, &parts.extensions);
     let context = access::check_policies(&api.security, endpoint, &caller, request_parts)?;
     // Probes accept any query string.
-    let query = match endpoint.handler {
-        Handler::Probe(_) => Query::default(),
-        _ => Query::parse(parts.uri.query(), endpoint.query)?,
-    };
+    let query = Query::parse(parts.uri.query().filter(|_| !is_probe), endpoint.query)?;
     trail.begin(&query).await?;
     let http = HttpRequest {
         endpoint,

@@ -99,17 +99,7 @@ pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
     let page = reading.await.map_err(RegionError::from)?;
     let (mut lines, next) =
         page.map_err(|error| RegionError::Unreadable(format!("cannot read the audit log: {error}")))?;
-    if http
-        .relayed_from
-        .is_some_and(|region| !api.security.residency.may_relay_keys_to(region))
-    {
-        for line in &mut lines {
-            withhold_keys(&mut line.call);
-        }
-    }
-    for line in &mut lines {
-        apply_bucket_policy(api, http, line)?;
-    }
+    hide_keys(api, http, &mut lines)?;
     let response = responses::json(&AuditEntries {
         enabled: true,
         entries: lines
@@ -122,6 +112,20 @@ pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
         }),
     });
     responses::counted(response, &admission).await
+}
+
+/// Removes the keys that the caller may not list, or that may not pass through the relaying region.
+fn hide_keys(api: &ClusterApi, http: &HttpRequest<'_>, lines: &mut [Line]) -> Result<(), Problem> {
+    let forbids_transit = http
+        .relayed_from
+        .is_some_and(|region| !api.security.residency.may_relay_keys_to(region));
+    for line in lines {
+        if forbids_transit {
+            withhold_keys(&mut line.call);
+        }
+        apply_bucket_policy(api, http, line)?;
+    }
+    Ok(())
 }
 
 /// Returns whether a line belongs to a tenant that was dropped at or before `dropped_at`. The access

@@ -36,7 +36,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 const TENANT_CONSUMERS_MAX: usize = 64;
 /// Maximum length of a stored cursor, which is enough for 1,024 partitions and five regions.
 const STORED_CURSOR_BYTES_MAX: usize = 64 * 1024;
-/// Time for which unsealed cursors stay valid after sealing begins. Far exceeds usual log retention.
+/// Time for which unsealed cursors stay valid after sealing starts. Far exceeds usual log retention.
 const UNSEALED_GRACE_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Number of entries by which the vectors of an unsealed cursor may exceed this node's, on average.
 /// Allows for retired incarnations, and for incarnations that only another region has observed.
@@ -138,7 +138,7 @@ impl Feeds {
 
     /// Makes all regions retain their logs for at least the retention period from now on.
     pub(super) async fn renew_lease(&self) -> Result<(), RegionError> {
-        // The deadline depends on whether a lease existed before sealing began.
+        // The deadline depends on whether a lease existed before sealing started.
         if self.sealing_key().is_some() && self.consumers.unsealed_deadline()?.is_none() {
             let record = iam_values::put(consumer::UNSEALED_DEADLINE, &self.unsealed_deadline()?);
             Box::pin(self.iam.write_all(vec![record])).await?;
@@ -229,7 +229,7 @@ impl Feeds {
         let cursor = consumer::decode_cursor(text, scope).filter(|cursor| self.is_plausible(cursor));
         if cursor.is_some() && deadline.is_some_and(|deadline| deadline < self.log.clock.passed_time()) {
             return Err(RegionError::CursorExpired(
-                "the cursor was issued before the cluster began to seal cursors".to_owned(),
+                "the cursor was issued before the cluster started to seal cursors".to_owned(),
             ));
         }
         Ok(cursor)

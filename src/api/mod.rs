@@ -79,6 +79,8 @@ mod tenants_test;
 #[cfg(test)]
 pub(crate) mod test_client;
 mod traces;
+#[cfg(test)]
+mod traces_test;
 pub(crate) mod v1;
 
 use std::collections::BTreeMap;

@@ -62,7 +62,7 @@ impl Buckets {
 
     /// Repeats the emptiness check after a bucket was deleted, and restores the bucket if the check
     /// fails.
-    pub(super) async fn check_deleted(
+    pub(crate) async fn check_deleted(
         &self,
         namespace: &Namespace,
         deleted: Arc<Bucket>,
@@ -133,54 +133,5 @@ impl Buckets {
             )),
             _ => Err(RegionError::unexpected()),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::bucket::BucketChange;
-    use crate::model::ids::Key;
-    use crate::model::namespace::NamespaceChange;
-    use crate::model::object::ObjectVersion;
-    use crate::model::request::{Operation, Precondition, Transaction, WriteRequest};
-    use crate::node::test_cluster::TestCluster;
-
-    fn bucket_owned_by(owner: &str) -> Bucket {
-        Bucket {
-            owner: owner.to_owned(),
-            ..Bucket::default()
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn delete_rollback_preserves_recreated_bucket() {
-        let node = TestCluster::single_node().start_isolated().await;
-        let (executor, photos) = (node.executor(), Namespace::bucket(None, "photos").unwrap());
-        let create = NamespaceChange {
-            home_region: Some(Some(node.handles().identity.region)),
-            bucket: Some(Box::new(BucketChange::Create(bucket_owned_by("new")))),
-            ..NamespaceChange::default()
-        };
-        let put = Operation::PutObject {
-            version: Arc::new(ObjectVersion::default()),
-            keeps_versions: false,
-        };
-        let key = Key::new("k").unwrap();
-        let put = WriteRequest::new(photos.clone(), key, Precondition::None, put);
-        for action in [
-            Action::Configure(create, None),
-            Action::Write(Transaction::single(put)),
-        ] {
-            executor
-                .execute_direct(&Request::new(photos.clone(), action))
-                .await
-                .unwrap();
-        }
-        let admission = node.coordinator().admitter.admit(0, None).unwrap();
-        let (buckets, deleted) = (&executor.settings.buckets, Arc::new(bucket_owned_by("old")));
-        let check = buckets.check_deleted(&photos, deleted, executor.subrequests(&admission));
-        Box::pin(check).await.unwrap();
-        assert_eq!(node.handles().namespaces.buckets()[0].1.owner, "new");
     }
 }

@@ -57,7 +57,7 @@ pub(crate) struct Elections {
 impl Elections {
     /// Returns the only region that may assign a home region to a namespace that has none. That is
     /// this region, unless another region was elected first or has become the home in the meantime.
-    pub(super) async fn elect_arbiter(
+    pub(crate) async fn elect_arbiter(
         &self,
         namespace: &Namespace,
         executor: &dyn Execute,
@@ -177,26 +177,4 @@ fn outdated_error() -> RegionError {
         "this region has not received the namespace's latest configuration: nothing was changed; \
          try again",
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::time::Instant;
-
-    use crate::model::ids::Namespace;
-    use crate::node::test_cluster::TestCluster;
-
-    #[tokio::test(start_paused = true)]
-    async fn no_election_starts_once_a_home_has_arrived() {
-        let node = TestCluster::single_node().region("eu", 1).start_isolated().await;
-        node.request_ok("PUT /v1/data/shop", r#"{"home_region": "us", "force": true}"#)
-            .await;
-        let executor = &node.coordinator().executor;
-        let namespace: Namespace = "shop".parse().unwrap();
-        let elections = &executor.settings.elections;
-        let arbiter = elections
-            .elect_arbiter(&namespace, &**executor, Instant::now())
-            .await;
-        assert_eq!(arbiter.unwrap().as_str(), "us");
-    }
 }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use crate::admission::Admission;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
+use crate::coordinator::digest::region_digest;
 use crate::coordinator::execution::system_query;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::exposure;
 use crate::health::status::{RequestTotalsFn, StatusReporter, StatusView};
-use crate::model::digest::combined_root;
 use crate::model::errors::RegionError;
 use crate::model::exposure::ExposureReport;
 use crate::model::ids::{Namespace, RegionId};
@@ -126,19 +126,6 @@ impl Inspector {
     /// Returns the digests and version vectors of all partitions in the region. Bypasses admission
     /// limits so that operators can use it under overload.
     pub(crate) async fn digest(&self) -> Result<DigestView, RegionError> {
-        let request = system_query(Query::Digests);
-        let QueryResult::Digests(mut partitions) = self.executor.execute_unlimited(request).await? else {
-            return Err(RegionError::unexpected());
-        };
-        partitions.sort_by_key(|digest| digest.partition);
-        let reported = partitions.iter().map(|digest| digest.partition);
-        if !reported.eq(self.identity.partitions.ids()) {
-            return Err(RegionError::unexpected());
-        }
-        let roots: Vec<_> = partitions.iter().map(|digest| digest.root).collect();
-        Ok(DigestView {
-            root: combined_root(&roots),
-            partitions,
-        })
+        region_digest(&self.executor, self.identity.partitions).await
     }
 }

@@ -10,9 +10,9 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::coordinator::agreement::{Agreement, Decision, Outcome};
+use crate::coordinator::digest::region_digest;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::global_quorum::query_region_vectors;
-use crate::coordinator::inspector::Inspector;
 use crate::coordinator::replicas::Replicas;
 use crate::model::errors::RegionError;
 use crate::model::ids::{PartitionId, RegionId};
@@ -75,7 +75,6 @@ pub(crate) struct Membership {
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) agreement: Arc<Agreement>,
     pub(crate) executor: Arc<Executor>,
-    pub(crate) inspector: Arc<Inspector>,
 }
 
 impl Membership {
@@ -365,7 +364,7 @@ impl Membership {
             let held = PartitionScope::Subset(partitions.ids().filter(|id| self.groups.holds(*id)).collect());
             if region == self.identity.region
                 && self.replicas.catch_up_with_region(held).await.is_ok()
-                && let Ok(digest) = Box::pin(self.inspector.digest()).await
+                && let Ok(digest) = Box::pin(region_digest(&self.executor, self.identity.partitions)).await
             {
                 let digests = digest.partitions.into_iter();
                 return digests.map(|digest| (digest.partition, digest.vector)).collect();

@@ -32,6 +32,7 @@ pub(crate) mod confirmations;
 pub(crate) mod consistency;
 pub(crate) mod departure_survey;
 pub(crate) mod departures;
+pub(crate) mod digest;
 pub(crate) mod dropped_data;
 pub(crate) mod durability;
 pub(crate) mod elections;

@@ -32,7 +32,7 @@ use crate::topology::peer_regions::PeerRegions;
 pub(crate) const WORKER_FAILING: &str = " is failing: see `atoll worker list`";
 
 /// Returns the placements whose engine should run on this node but does not, with the reasons.
-type PendingPlacements = Box<dyn Fn() -> Vec<(PlacementName, String)> + Send + Sync>;
+pub(crate) type PendingPlacements = Box<dyn Fn() -> Vec<(PlacementName, String)> + Send + Sync>;
 
 /// Samples the node and passes the result to the [`HealthMonitor`].
 pub struct HealthChecker {

@@ -11,6 +11,7 @@
 pub mod checker;
 pub mod conditions;
 pub(crate) mod durability;
+pub mod engine_state;
 pub mod monitor;
 pub mod overview;
 pub(crate) mod problems;

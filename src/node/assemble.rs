@@ -13,6 +13,7 @@ use crate::coordinator::configuration::{Configuration, ConfigurationView};
 use crate::coordinator::encryption::EncryptionAdmin;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::kms_keys::KmsKeys;
+use crate::health::engine_state::EngineStateParts;
 use crate::maintenance::reclaim;
 use crate::maintenance::watch::LagObserver;
 use crate::model::errors::RegionError;
@@ -25,7 +26,7 @@ use crate::node::start_error::StartError;
 use crate::node::wiring;
 use crate::node::wiring::coordinator::{Coordinator, CoordinatorParts};
 use crate::node::wiring::erasure::ErasureParts;
-use crate::node::wiring::handles::{HandleParts, Handles};
+use crate::node::wiring::handles::Handles;
 use crate::node::wiring::metrics::MetricsHook;
 use crate::partition::PartitionHandle;
 use crate::peers::Peers;
@@ -393,7 +394,7 @@ fn load_handles(
     let peers = Arc::clone(&joined.regions.peers);
     // A multi-node region takes its incarnation from the Raft term instead (decision 0046).
     let is_confirmed = joined.membership.is_some() || peers.is_empty() || ports.is_replica_id_confirmed;
-    let handles = Handles::new(HandleParts {
+    let parts = EngineStateParts {
         identity: NodeIdentity {
             cluster: cluster.cluster,
             region: identity.region,
@@ -402,7 +403,6 @@ fn load_handles(
             incarnation: joined.incarnation,
             boot_id: joined.boot_id,
         },
-        parent: ports.parent.clone(),
         clock,
         started_at,
         database: ports.database(),
@@ -426,7 +426,8 @@ fn load_handles(
             Some(_) => GroupTable::new(identity.node, cluster.partitions),
             None => GroupTable::single_node(identity.node, cluster.partitions),
         }),
-    })?;
+    };
+    let handles = Handles::new(parts, ports.parent.clone())?;
     handles.local_replica.load_declared_loss(ports.store.as_ref())?;
     // A node with a full disk or a corrupt system record must still start.
     if let Err(error) = crate::erasure::track_rollbacks(ports.store.as_ref(), &handles.identity) {

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use tokio::time::Instant;
 
+use crate::model::ids::Namespace;
 use crate::node::test_cluster::{ClusterNode, TestCluster, until};
 use crate::topology::continuity::Continuity;
 
@@ -143,4 +145,18 @@ async fn restarted_region_votes_while_a_region_or_a_node_is_down() {
             .await;
         cluster.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_election_starts_once_a_home_has_arrived() {
+    let node = TestCluster::single_node().region("eu", 1).start_isolated().await;
+    node.request_ok("PUT /v1/data/shop", r#"{"home_region": "us", "force": true}"#)
+        .await;
+    let executor = &node.coordinator().executor;
+    let namespace: Namespace = "shop".parse().unwrap();
+    let elections = &executor.settings.elections;
+    let arbiter = elections
+        .elect_arbiter(&namespace, &**executor, Instant::now())
+        .await;
+    assert_eq!(arbiter.unwrap().as_str(), "us");
 }

@@ -67,6 +67,8 @@ pub(crate) mod placed_features_test;
 pub(crate) mod placements;
 mod ports;
 #[cfg(test)]
+mod proxied_dependencies_test;
+#[cfg(test)]
 mod purge_test;
 #[cfg(test)]
 mod quarantine_test;

@@ -10,6 +10,7 @@ mod apply_queue;
 pub(crate) mod apply_window;
 mod catalogs;
 pub(crate) mod conflict_log;
+mod construction;
 mod engine;
 mod entry;
 pub(crate) mod events;

@@ -5,8 +5,8 @@ use std::pin::pin;
 use futures_util::FutureExt as _;
 
 use super::*;
-use crate::peers::kit_test::{MemoryConnection, REGION, connect_to, memory_stream, node_id};
-use crate::ports::link_conformance::within;
+use crate::peers::kit_test::{MemoryConnection, REGION, connect_to, node_id};
+use crate::ports::link_conformance::{memory_stream, within};
 use crate::topology::peer_node::PeerNode;
 
 const TIMEOUT: Duration = Duration::from_secs(60);

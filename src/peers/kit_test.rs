@@ -20,10 +20,8 @@ use crate::peers::{Handshaker, PeerConnections, PeerService, Peers, query};
 use crate::ports::clock::SystemClock;
 use crate::ports::entropy::{Entropy as _, SystemEntropy};
 use crate::ports::error_chain;
-use crate::ports::link::{
-    CloseCode, Connection, DialTarget, FrameReceiver, FrameSender, LinkError, Network, PeerIdentity, Stream,
-};
-use crate::ports::link_conformance::within;
+use crate::ports::link::{CloseCode, Connection, DialTarget, LinkError, Network, PeerIdentity, Stream};
+use crate::ports::link_conformance::{memory_stream, within};
 use crate::supervision::Supervisor;
 use crate::topology::peer_node::PeerNode;
 use crate::transport::test_network::TestNetwork;
@@ -306,36 +304,6 @@ pub(super) async fn eventually(mut condition: impl FnMut() -> bool) {
         }
     })
     .await;
-}
-
-struct MemorySender(mpsc::UnboundedSender<Bytes>);
-struct MemoryReceiver(mpsc::UnboundedReceiver<Bytes>);
-
-#[async_trait]
-impl FrameSender for MemorySender {
-    async fn send(&mut self, frame: Bytes) -> Result<(), LinkError> {
-        assert!(frame.len() <= limits::FRAME_BYTES_MAX);
-        let sent = self.0.send(frame);
-        sent.map_err(|_| LinkError::Failed("the receiver was dropped".to_owned()))
-    }
-}
-
-#[async_trait]
-impl FrameReceiver for MemoryReceiver {
-    async fn receive(&mut self) -> Result<Option<Bytes>, LinkError> {
-        Ok(self.0.recv().await)
-    }
-}
-
-/// Creates an in-memory stream and returns both ends.
-pub(crate) fn memory_stream() -> (Stream, Stream) {
-    let (near_sender, far_receiver) = mpsc::unbounded_channel();
-    let (far_sender, near_receiver) = mpsc::unbounded_channel();
-    let end = |sender, receiver| Stream {
-        sender: Box::new(MemorySender(sender)),
-        receiver: Box::new(MemoryReceiver(receiver)),
-    };
-    (end(near_sender, near_receiver), end(far_sender, far_receiver))
 }
 
 /// An in-memory connection whose remote end is driven by the test.

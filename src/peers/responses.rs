@@ -206,7 +206,7 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
-    use crate::peers::kit_test::memory_stream;
+    use crate::ports::link_conformance::memory_stream;
 
     #[tokio::test]
     async fn sender_yields_only_while_other_requests_are_in_flight() {

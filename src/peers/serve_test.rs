@@ -8,9 +8,9 @@ use bytes::Bytes;
 use super::*;
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::peers::connection::permits_for;
-use crate::peers::kit_test::{Region, TestService, eventually, introduction, memory_stream, node_id};
+use crate::peers::kit_test::{Region, TestService, eventually, introduction, node_id};
 use crate::ports::link::FrameReceiver;
-use crate::ports::link_conformance::within;
+use crate::ports::link_conformance::{memory_stream, within};
 use crate::wire::messages::{CallId, CallRequest, CallResponse};
 
 /// A request stream from n2 and the task that serves it.

@@ -9,10 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use async_trait::async_trait;
 use bytes::Bytes;
+use tokio::sync::mpsc;
 
 use crate::model::limits;
-use crate::ports::link::{CloseCode, Connection, DialTarget, LinkError, Network, Stream};
+use crate::ports::link::{
+    CloseCode, Connection, DialTarget, FrameReceiver, FrameSender, LinkError, Network, Stream,
+};
 
 /// A generous timeout that turns a hang into a test failure.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,6 +28,36 @@ pub(crate) trait Harness {
 
     /// Returns an address with no listener.
     fn unused_address(&self) -> String;
+}
+
+struct MemorySender(mpsc::UnboundedSender<Bytes>);
+struct MemoryReceiver(mpsc::UnboundedReceiver<Bytes>);
+
+#[async_trait]
+impl FrameSender for MemorySender {
+    async fn send(&mut self, frame: Bytes) -> Result<(), LinkError> {
+        assert!(frame.len() <= limits::FRAME_BYTES_MAX);
+        let sent = self.0.send(frame);
+        sent.map_err(|_| LinkError::Failed("the receiver was dropped".to_owned()))
+    }
+}
+
+#[async_trait]
+impl FrameReceiver for MemoryReceiver {
+    async fn receive(&mut self) -> Result<Option<Bytes>, LinkError> {
+        Ok(self.0.recv().await)
+    }
+}
+
+/// Creates an in-memory stream and returns both ends.
+pub(crate) fn memory_stream() -> (Stream, Stream) {
+    let (near_sender, far_receiver) = mpsc::unbounded_channel();
+    let (far_sender, near_receiver) = mpsc::unbounded_channel();
+    let end = |sender, receiver| Stream {
+        sender: Box::new(MemorySender(sender)),
+        receiver: Box::new(MemoryReceiver(receiver)),
+    };
+    (end(near_sender, near_receiver), end(far_sender, far_receiver))
 }
 
 /// A node under test.

@@ -70,7 +70,7 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
-    use crate::peers::kit_test::memory_stream;
+    use crate::ports::link_conformance::memory_stream;
 
     const TOTAL: usize = limits::RESPONSE_WINDOW_FRAMES;
 

@@ -64,7 +64,7 @@ impl FrameReceiver for StallDetector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peers::kit_test::memory_stream;
+    use crate::ports::link_conformance::memory_stream;
 
     const PERIOD: Duration = Duration::from_secs(10);
 

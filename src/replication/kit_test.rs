@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 
 use crate::catalog::access::AccessRules;
 use crate::config::ReplicationOptions;
+use crate::health::engine_state::{EngineState, EngineStateParts};
 use crate::model::change::{Change, Commit, ConflictPolicy, Content, Delta, EncodedCommit, Replaces};
 use crate::model::digest::RowHasher;
 use crate::model::health::HealthThresholds;
@@ -23,8 +24,6 @@ use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::replication::retention::LogTruncation;
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
-use crate::node::wiring::handles::{HandleParts, Handles};
-use crate::node::wiring::replication::links;
 use crate::partition::{PartitionHandle, PartitionMessage};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::{Clock, ClusterClock};
@@ -47,7 +46,8 @@ use crate::topology::peer_regions::PeerRegions;
 use crate::wire::messages::Message;
 
 pub(crate) use crate::model::samples_test::dot;
-pub(crate) use crate::peers::kit_test::{MemoryConnection, memory_stream};
+pub(crate) use crate::peers::kit_test::MemoryConnection;
+pub(crate) use crate::ports::link_conformance::memory_stream;
 
 pub(crate) const P: PartitionId = PartitionId(0);
 pub(crate) const Q: PartitionId = PartitionId(1);
@@ -156,7 +156,7 @@ impl Committer for NoopCommitter {
 
 /// A node of the region `us` with two partitions.
 pub(crate) struct TestNode {
-    pub(crate) handles: Arc<Handles>,
+    pub(crate) handles: Arc<EngineState>,
     pub(crate) clock: Arc<ManualClock>,
     pub(crate) links: Arc<Links>,
     pub(crate) supervisor: Supervisor,
@@ -216,9 +216,8 @@ impl TestNode {
             heartbeat_interval,
             Arc::clone(&cluster_clock),
         );
-        let parts = HandleParts {
+        let parts = EngineStateParts {
             quarantine: std::time::Duration::MAX,
-            parent: None,
             shards: Arc::<MemoryShards>::default(),
             identity,
             started_at: Tick::default(),
@@ -253,7 +252,7 @@ impl TestNode {
             membership: None,
             groups: Arc::new(groups),
         };
-        let handles = Arc::new(Handles::new(parts).unwrap());
+        let handles = Arc::new(EngineState::new(parts, None, Box::new(Default::default)).unwrap());
         let queues = partitions
             .ids()
             .map(|id| PartitionHandle::new(id, &handles.partitions));
@@ -268,7 +267,7 @@ impl TestNode {
             shipping.insert(link.peer().node, recorded);
         }
         Self {
-            links: Arc::new(links(&handles, &queues, shippers.into())),
+            links: Arc::new(Links::new(&handles, &queues, shippers.into())),
             handles,
             clock,
             supervisor,

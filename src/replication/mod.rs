@@ -10,6 +10,7 @@
 //! [`PeerRegion`](crate::topology::peer_region::PeerRegion) the state for a whole region. Decisions
 //! about what to fetch from which region belong in `model/replication`.
 
+mod construction;
 mod heartbeats;
 mod inbound;
 #[cfg(test)]

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::admission::Admissions;
-use crate::peers::kit_test::memory_stream;
+use crate::ports::link_conformance::memory_stream;
 
 const KEY: Option<[u8; 32]> = Some([7; 32]);
 

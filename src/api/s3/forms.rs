@@ -364,7 +364,19 @@ fn next_parameter(text: &str) -> Option<(&str, &str, &str)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::s3::client_test::form;
+
+    /// Builds a `multipart/form-data` body with the boundary `x`.
+    fn form(fields: &[(&str, &str)], file: &str) -> String {
+        let part_header = |name: &str| format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"");
+        let fields = fields
+            .iter()
+            .map(|(name, value)| format!("{}\r\n\r\n{value}\r\n", part_header(name)));
+        let file = format!(
+            "{}; filename=\"a\"\r\n\r\n{file}\r\n--x--\r\n",
+            part_header("file")
+        );
+        fields.chain([file]).collect()
+    }
 
     #[test]
     fn fields_round_trip() {

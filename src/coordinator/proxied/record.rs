@@ -87,11 +87,11 @@ impl Dependencies {
 /// A member's update to the dependencies that it received with a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DependencyUpdate {
-    pub(super) added: Dependencies,
+    pub(crate) added: Dependencies,
     /// Changes that no member has to wait for anymore.
-    pub(super) removed: Frontier,
+    pub(crate) removed: Frontier,
     /// Whether `removed` includes lost changes, which delay every request until they are removed.
-    pub(super) has_lost_changes: bool,
+    pub(crate) has_lost_changes: bool,
 }
 
 impl DependencyUpdate {
@@ -163,52 +163,5 @@ impl Recorder {
         let batch = Arc::new(Batch::default());
         batches.insert(key.clone(), Arc::downgrade(&batch));
         batch
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::future::join_all;
-
-    use super::*;
-    use crate::model::ids::PartitionId;
-    use crate::model::samples_test::vector;
-    use crate::node::test_cluster::TestCluster;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn concurrent_updates_from_several_nodes_are_merged() {
-        let cluster = Box::pin(TestCluster::single_node().start()).await;
-        let iam = &cluster[0].coordinator().iam;
-        let bucket: Namespace = "state".parse().unwrap();
-        let id = record_id("eu".parse().unwrap(), &bucket, "us".parse().unwrap());
-        let nodes = [Recorder::default(), Recorder::default()];
-        let mut updates = Vec::new();
-        for partition in 0..100 {
-            let mut update = DependencyUpdate::default();
-            update
-                .added
-                .frontier
-                .insert_vector(PartitionId(partition), &vector(&[("de", 1)]));
-            updates.push(update);
-        }
-        let mut writes = Vec::new();
-        for (update, node) in updates.iter().zip(nodes.iter().cycle()) {
-            writes.push(node.record(iam, &id, update));
-        }
-        assert!(join_all(writes).await.iter().all(Result::is_ok));
-        let stored = Dependencies::load(iam, &id).await.unwrap();
-        assert_eq!(stored.frontier.iter().count(), 100);
-
-        let mut update = DependencyUpdate {
-            removed: stored.frontier,
-            ..DependencyUpdate::default()
-        };
-        update
-            .added
-            .frontier
-            .insert_vector(PartitionId(0), &vector(&[("de", 2)]));
-        nodes[0].record(iam, &id, &update).await.unwrap();
-        assert_eq!(Dependencies::load(iam, &id).await.unwrap(), update.added);
-        cluster.stop().await;
     }
 }

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::host::HostParts;
 use super::storage::EngineStorage;
 use super::{ParentEngine, regions};
+use crate::health::engine_state::EngineState;
 use crate::model::consensus::BootstrapState;
 use crate::model::ids::NodeId;
 use crate::model::partition_set::PartitionScope;
@@ -48,13 +49,13 @@ pub(crate) struct Engine {
 impl Engine {
     /// Returns whether the engine can serve requests at every consistency level.
     pub(crate) fn is_ready(&self) -> bool {
-        let Handles {
+        let EngineState {
             groups,
             peers,
             partitions,
             local_replica,
             ..
-        } = self.handles.as_ref();
+        } = &self.handles.state;
         let is_served =
             |id| !groups.has_replica(id) || (groups.is_resynced(id) && groups.leader(id).is_some());
         let reachable = peers

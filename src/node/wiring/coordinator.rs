@@ -278,7 +278,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs, surveyor);
     let membership = component!(Membership:
         node.{identity, clock, peers, nodes, groups},
-        region_table, raft, replicas, agreement, executor, inspector);
+        region_table, raft, replicas, agreement, executor);
     let region_admin = component!(RegionAdmin:
         node.{identity, peers, groups, partitions, local_replica}, region_table, membership);
     let levels = Arc::clone(&node.peers.levels);

@@ -2,107 +2,35 @@
 
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 
-use crate::admission::Admissions;
-use crate::auth::audit::AuditLog;
-use crate::catalog::access::{AccessCatalog, AccessRules};
-use crate::catalog::authorizer::Authorizer;
-use crate::catalog::consumers::ConsumerCatalog;
-use crate::catalog::homes::Homes;
-use crate::catalog::namespaces::NamespaceCatalog;
-use crate::catalog::quotas::Quotas;
-use crate::catalog::scope::EngineScope;
-use crate::config::ReplicationOptions;
 use crate::coordinator::placements::PlacementRouter;
-use crate::health::checker::HealthChecker;
-use crate::health::conditions::Conditions;
-use crate::health::durability::DurabilityCache;
-use crate::health::monitor::HealthMonitor;
-use crate::health::scrub::ScrubState;
-use crate::health::status::StatusReporter;
-use crate::model::consensus::LocalMembership;
-use crate::model::health::HealthThresholds;
-use crate::model::hlc::HybridClock;
-use crate::model::pauses::LinkPauses;
-use crate::model::replication::resync::ResyncProgress;
-use crate::model::tick::Tick;
+use crate::health::engine_state::{EngineState, EngineStateParts};
 use crate::node::placements::{Engines, ParentEngine};
 use crate::node::wiring::operations::Operations;
 use crate::packs::StorageStats;
-use crate::peers::request_handler::RequestHandlerSlot;
-use crate::ports::chunks::ChunkStore;
-use crate::ports::clock::ClusterClock;
-use crate::ports::entropy::Entropy;
-use crate::ports::shards::ShardStore;
 use crate::storage::partition::ReadError;
-use crate::storage::{Database, NodeChunks};
-use crate::supervision::Registry;
-use crate::telemetry::counts::NodeCounters;
-use crate::telemetry::tracer::{TraceOptions, Tracer};
-use crate::telemetry::violations::Violations;
-use crate::topology::continuity::Continuity;
-use crate::topology::counterparts::Counterparts;
-use crate::topology::group_table::GroupTable;
-use crate::topology::identity::NodeIdentity;
-use crate::topology::local_replica::LocalReplica;
-use crate::topology::node_table::NodeTable;
-use crate::topology::partition_table::PartitionTable;
-use crate::topology::pauses::PauseTable;
-use crate::topology::peer_regions::PeerRegions;
-use crate::topology::salvage::SalvageRequests;
 
 /// All shared handles of a node, for wiring, metrics, tests and the simulator. A component receives
-/// only the fields that it uses (decision 0062). Every field is cheap to clone.
+/// only the fields that it uses (decision 0062). Dereferences to [`EngineState`].
 pub struct Handles {
-    pub identity: NodeIdentity,
-    pub scope: EngineScope,
+    pub(crate) state: EngineState,
     /// Shared by all engines of the node.
     pub placements: Arc<PlacementRouter>,
     /// The node's global engine. `None` in the global engine itself.
     pub parent: Option<Arc<ParentEngine>>,
     /// The placement engines that this engine hosts. Always empty in a placement's engine.
     pub(crate) engines: Arc<Engines>,
-    pub clock: Arc<ClusterClock>,
-    pub hybrid_clock: Arc<HybridClock>,
-    pub database: Database,
-    pub chunks: Arc<NodeChunks>,
-    pub shards: Arc<dyn ShardStore>,
     pub storage_stats: Arc<StorageStats>,
-    pub local_replica: Arc<LocalReplica>,
-    pub peers: Arc<PeerRegions>,
-    pub pauses: Arc<PauseTable>,
-    pub nodes: Arc<NodeTable>,
-    pub groups: Arc<GroupTable>,
-    pub partitions: Arc<PartitionTable>,
-    pub salvage: Arc<SalvageRequests>,
-    pub admissions: Arc<Admissions>,
-    pub namespaces: Arc<NamespaceCatalog>,
-    pub access: Arc<AccessCatalog>,
-    pub authorizer: Arc<Authorizer>,
-    pub quotas: Arc<Quotas>,
-    pub consumers: Arc<ConsumerCatalog>,
-    pub homes: Arc<Homes>,
-    pub health: Arc<HealthMonitor>,
-    pub health_checker: Arc<HealthChecker>,
-    pub status: Arc<StatusReporter>,
-    pub conditions: Arc<Conditions>,
-    pub scrub: Arc<ScrubState>,
-    pub counters: Arc<NodeCounters>,
-    pub violations: Arc<Violations>,
-    pub tracer: Arc<Tracer>,
-    pub peer_handler: Arc<RequestHandlerSlot>,
-    pub entropy: Arc<dyn Entropy>,
-    pub replication: ReplicationOptions,
-    pub resync_progress: Arc<Mutex<ResyncProgress>>,
-    /// Status of the activities in the node's supervision tree.
-    pub workers: Registry,
     pub(crate) operations: Arc<Operations>,
-    /// The audit log, or `None` if auditing is disabled.
-    pub audit: Option<Arc<AuditLog>>,
-    /// This node's identity in the region's Raft groups. `None` in a single-node region, which has
-    /// no groups.
-    pub membership: Option<Arc<LocalMembership>>,
+}
+
+impl std::ops::Deref for Handles {
+    type Target = EngineState;
+
+    fn deref(&self) -> &EngineState {
+        &self.state
+    }
 }
 
 impl std::fmt::Debug for Handles {
@@ -113,207 +41,37 @@ impl std::fmt::Debug for Handles {
     }
 }
 
-/// The ports, settings and stored state from which the handles are created.
-pub(crate) struct HandleParts {
-    pub(crate) identity: NodeIdentity,
-    pub(crate) parent: Option<Arc<ParentEngine>>,
-    pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) database: Database,
-    pub(crate) nodes: Arc<NodeTable>,
-    pub(crate) groups: Arc<GroupTable>,
-    pub(crate) started_at: Tick,
-    pub(crate) entropy: Arc<dyn Entropy>,
-    pub(crate) chunks: Arc<dyn ChunkStore>,
-    pub(crate) shards: Arc<dyn ShardStore>,
-    /// Running time for which unknown object data is kept.
-    pub(crate) quarantine: std::time::Duration,
-    pub(crate) peers: Arc<PeerRegions>,
-    pub(crate) pauses: LinkPauses,
-    pub(crate) continuity: Arc<Continuity>,
-    pub(crate) is_replica_id_confirmed: bool,
-    pub(crate) membership: Option<LocalMembership>,
-    pub(crate) replication: ReplicationOptions,
-    pub(crate) health: HealthThresholds,
-    pub(crate) tracing: TraceOptions,
-    pub(crate) access: AccessRules,
-    pub(crate) audit: Option<Arc<AuditLog>>,
-    pub(crate) workers: Registry,
-}
-
 impl Handles {
     /// Returns the handles of the node's global engine.
     pub(crate) fn global(&self) -> &Self {
         self.parent.as_ref().map_or(self, |parent| &parent.handles)
     }
 
-    /// Loads the catalogs and creates all handles. A handle refers only to handles created before
-    /// it, so there are no reference cycles.
-    #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
-    pub(crate) fn new(parts: HandleParts) -> Result<Self, ReadError> {
-        let (identity, clock, database) = (parts.identity, parts.clock, parts.database);
-        let (nodes, groups, started_at) = (parts.nodes, parts.groups, parts.started_at);
-        let tracer = Tracer::new(
-            parts.tracing,
-            (identity.region, identity.node),
-            Arc::<ClusterClock>::clone(&clock),
-            Arc::clone(&parts.entropy),
-        );
-        let violations = Arc::new(Violations::default());
-        let global = parts.parent.as_ref().map(|parent| Arc::clone(&parent.handles));
-        let global = global.as_deref();
-        let admissions = global.map(|global| global.admissions.for_placement());
-        let admissions = Arc::new(admissions.unwrap_or_default());
-        let chunks = Arc::new(NodeChunks::new(
-            parts.chunks,
-            database.clone(),
-            Arc::<ClusterClock>::clone(&clock),
-            parts.quarantine,
-        ));
-        let partitions = Arc::new(PartitionTable::new(identity.partitions));
-        let peers = parts.peers;
-        let local_replica = LocalReplica::new(
-            identity,
-            parts.is_replica_id_confirmed,
-            started_at,
-            Arc::clone(&clock),
-            Arc::clone(&peers),
-            Arc::clone(&groups),
-            Arc::clone(&partitions),
-        );
-        let local_replica = Arc::new(local_replica.with_continuity(parts.continuity));
-        let store = database.store.as_ref();
-        let tenants = global.map(|global| Arc::clone(&global.namespaces));
-        let namespaces = Arc::new(NamespaceCatalog::load(store)?.with_tenants_of(tenants));
-        let scope = match &parts.parent {
-            Some(parent) => EngineScope {
-                placement: Some(parent.id),
-                ..parent.handles.scope.clone()
-            },
-            None => EngineScope {
-                placement: None,
-                global_namespaces: Arc::clone(&namespaces),
-                global_peers: Arc::clone(&peers),
-            },
-        };
-        let access = match global {
-            Some(global) => Arc::clone(&global.access),
-            None => Arc::new(
-                AccessCatalog::load(store, parts.access, started_at, Arc::clone(&violations))?
-                    .with_tenants_of(Arc::clone(&namespaces)),
-            ),
-        };
-        let global_quotas = scope.name().zip(global.map(|global| &*global.quotas));
-        let placements = match &parts.parent {
+    /// Loads the catalogs and creates all handles. `parent` is `None` for the global engine.
+    pub(crate) fn new(parts: EngineStateParts, parent: Option<Arc<ParentEngine>>) -> Result<Self, ReadError> {
+        let engines = Arc::<Engines>::default();
+        let hosted = Arc::clone(&engines);
+        let global = parent.as_ref().map(|parent| (parent.id, &parent.handles.state));
+        let state = EngineState::new(parts, global, Box::new(move || hosted.pending()))?;
+        let placements = match &parent {
             Some(parent) => Arc::clone(&parent.handles.placements),
             None => Arc::new(PlacementRouter {
-                region: identity.region,
-                clock: Arc::clone(&clock),
-                peers: Arc::clone(&peers),
-                namespaces: Arc::clone(&namespaces),
-                access: Arc::clone(&access),
+                region: state.identity.region,
+                clock: Arc::clone(&state.clock),
+                peers: Arc::clone(&state.peers),
+                namespaces: Arc::clone(&state.namespaces),
+                access: Arc::clone(&state.access),
                 engines: RwLock::default(),
                 membership: OnceLock::new(),
             }),
         };
-        // Bucket policies belong to this engine, but the global engine replicates access keys.
-        let authorizer = Arc::new(Authorizer {
-            namespaces: Arc::clone(&namespaces),
-            access: Arc::clone(&access),
-            clock: Arc::clone(global.map_or(&clock, |global| &global.clock)),
-            peers: Arc::clone(&scope.global_peers),
-            groups: Arc::clone(global.map_or(&groups, |global| &global.groups)),
-            partitions: Arc::clone(global.map_or(&partitions, |global| &global.partitions)),
-        });
-        let keys = Arc::clone(&authorizer);
-        let engines = Arc::<Engines>::default();
-        let hosted = Arc::clone(&engines);
-        let checker = Arc::new(HealthChecker {
-            identity,
-            chunks: Arc::clone(&chunks),
-            clock: Arc::clone(&clock),
-            database: database.clone(),
-            peers: Arc::clone(&peers),
-            nodes: Arc::clone(&nodes),
-            groups: Arc::clone(&groups),
-            partitions: Arc::clone(&partitions),
-            monitor: Arc::new(HealthMonitor::new(parts.health, started_at)),
-            conditions: Arc::default(),
-            durability: DurabilityCache::new(),
-            scrub: Arc::default(),
-            workers: parts.workers.clone(),
-            placements: Counterparts::default(),
-            pending_placements: Box::new(move || hosted.pending()),
-            rejects_access_keys: Box::new(move || keys.rejects_stale_keys()),
-            resync_progress: Arc::default(),
-            log_retention_bytes: parts.replication.log_retention_bytes,
-        });
         Ok(Self {
-            pauses: Arc::new(PauseTable::new(
-                parts.pauses,
-                identity,
-                Arc::clone(&clock),
-                database.clone(),
-                Arc::clone(&peers),
-                Arc::clone(&violations),
-            )),
-            authorizer,
-            consumers: Arc::new(ConsumerCatalog::new(
-                Arc::clone(&database.store),
-                Arc::clone(&partitions),
-            )),
-            quotas: Arc::new(Quotas::new(
-                Arc::clone(&namespaces),
-                identity.partitions,
-                global_quotas,
-            )),
-            homes: Arc::new(Homes::new(
-                identity,
-                Arc::clone(&namespaces),
-                Arc::clone(&local_replica),
-                Arc::clone(&groups),
-                Arc::clone(&partitions),
-            )),
-            status: Arc::new(StatusReporter {
-                checker: Arc::clone(&checker),
-                admissions: Arc::clone(&admissions),
-                chunks: Arc::clone(&chunks),
-                local_replica: Arc::clone(&local_replica),
-            }),
-            health: Arc::clone(&checker.monitor),
-            conditions: Arc::clone(&checker.conditions),
-            scrub: Arc::clone(&checker.scrub),
-            resync_progress: Arc::clone(&checker.resync_progress),
-            health_checker: checker,
-            scope,
+            state,
             placements,
-            parent: parts.parent,
+            parent,
             engines,
-            identity,
-            clock,
-            database,
-            chunks,
-            shards: parts.shards,
             storage_stats: Arc::default(),
-            local_replica,
-            peers,
-            nodes,
-            groups,
-            partitions,
-            admissions,
-            namespaces,
-            access,
-            violations,
-            hybrid_clock: Arc::default(),
-            salvage: Arc::default(),
             operations: Arc::default(),
-            counters: Arc::default(),
-            peer_handler: Arc::default(),
-            tracer: Arc::new(tracer),
-            entropy: parts.entropy,
-            replication: parts.replication,
-            audit: global.map_or(parts.audit, |global| global.audit.clone()),
-            workers: parts.workers,
-            membership: parts.membership.map(Arc::new),
         })
     }
 }

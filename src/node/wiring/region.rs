@@ -10,9 +10,9 @@ use crate::model::ids::Incarnation;
 use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
 use crate::node::wiring::handles::Handles;
-use crate::node::wiring::replication::row_server;
 use crate::partition::PartitionHandle;
 use crate::peers::Peers;
+use crate::peers::serve_rows::RowServer;
 use crate::ports::clock::Clock as _;
 use crate::ports::store::Family;
 use crate::region::{GroupTasks, RaftParts};
@@ -64,7 +64,7 @@ pub(crate) fn build(
         retained_entries: ports.raft_entries_kept,
         supervisor: ports.supervisor.subtree("raft"),
         connections: peers.local_peers(),
-        rows: row_server(node),
+        rows: RowServer::from(&node.state),
         handles: Arc::clone(partitions),
         database: node.database.clone(),
         table: Arc::clone(&node.partitions),

@@ -12,12 +12,12 @@ use crate::model::hlc::Hlc;
 use crate::model::ids::{LogIndex, PartitionId, Seq};
 use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::vector::Dot;
-use crate::node::wiring::replication::shipper_shared;
 use crate::partition::PartitionMessage;
 use crate::peers::error::ConnectionError;
 use crate::replication::kit_test::{
     P, Q, TestNode, dot, leads, memory_stream, next_message, run_all_tasks, vector,
 };
+use crate::replication::shipper::ShipperShared;
 use crate::topology::peer_region::PeerRegion;
 use crate::wire::messages::{Heartbeat, Message, PartitionVector, Rewind, RewindReason};
 use crate::wire::{batch, values};
@@ -41,7 +41,7 @@ impl TestShipper {
     /// Starts a shipper that is connected to a peer with the given version vectors.
     async fn start(node: &TestNode, name: &'static str, vectors: Vec<PartitionVector>) -> Self {
         let peer = node.peer(name);
-        let shared = shipper_shared(&node.handles, &node.partitions);
+        let shared = ShipperShared::new(&node.handles, &node.partitions);
         let actor = start(&shared, &peer.region, &peer.link, &node.supervisor)
             .await
             .unwrap();

@@ -11,6 +11,8 @@ mod counters;
 pub(in crate::api) mod data_headers;
 mod event_stream;
 mod flags;
+#[cfg(test)]
+mod flags_test;
 mod idempotency;
 mod json_fields;
 pub(in crate::api) mod maps;

@@ -1,0 +1,31 @@
+//! Collects the digests of a region's partitions.
+
+use crate::coordinator::execution::system_query;
+use crate::coordinator::executor::Executor;
+use crate::model::digest::combined_root;
+use crate::model::errors::RegionError;
+use crate::model::ids::PartitionCount;
+use crate::model::request::Query;
+use crate::model::results::{DigestView, QueryResult};
+
+/// Returns the digests and version vectors of all partitions in the region. Bypasses admission
+/// limits so that operators can use it under overload.
+pub(crate) async fn region_digest(
+    executor: &Executor,
+    count: PartitionCount,
+) -> Result<DigestView, RegionError> {
+    let request = system_query(Query::Digests);
+    let QueryResult::Digests(mut partitions) = executor.execute_unlimited(request).await? else {
+        return Err(RegionError::unexpected());
+    };
+    partitions.sort_by_key(|digest| digest.partition);
+    let reported = partitions.iter().map(|digest| digest.partition);
+    if !reported.eq(count.ids()) {
+        return Err(RegionError::unexpected());
+    }
+    let roots: Vec<_> = partitions.iter().map(|digest| digest.root).collect();
+    Ok(DigestView {
+        root: combined_root(&roots),
+        partitions,
+    })
+}

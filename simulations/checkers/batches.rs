@@ -13,15 +13,15 @@ use atoll::model::record::RecordId;
 
 use crate::evidence::{Action, BatchId, Condition, Evidence, Observed, Operation, Settled};
 
+use super::analysis::expectation::{content, field_value};
+use super::analysis::{Analysis, ChangeNumber, CommitNumber, Effect};
 use super::report::{OperationName, RecordName, Report, change_name};
-use super::study::expectation::{content, field_value};
-use super::study::{ChangeNumber, CommitNumber, Effect, Study};
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    if study.has_logs() {
-        check_commits(study, report);
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    if analysis.has_logs() {
+        check_commits(analysis, report);
     }
-    check_pairs(study.evidence, report);
+    check_pairs(analysis.evidence, report);
 }
 
 /// A batch operation and its logged change: either its last change or one that holds a value it
@@ -33,9 +33,9 @@ struct Part<'a> {
     must_be_logged: bool,
 }
 
-fn check_commits(study: &Study<'_>, report: &mut Report) {
+fn check_commits(analysis: &Analysis<'_>, report: &mut Report) {
     // Maps each record and unique value to the first change that wrote it.
-    let journal = &study.journal;
+    let journal = &analysis.journal;
     let mut written: HashMap<(&RecordId, &[u8]), ChangeNumber> = HashMap::new();
     for change in journal.changes() {
         if let Some(value) = content(journal, change).or_else(|| field_value(journal, change)) {
@@ -44,7 +44,7 @@ fn check_commits(study: &Study<'_>, report: &mut Report) {
         }
     }
     let mut batches: BTreeMap<BatchId, Vec<Part<'_>>> = BTreeMap::new();
-    for (operation, effect, _) in study.operations() {
+    for (operation, effect, _) in analysis.operations() {
         let Some(batch) = operation.batch else { continue };
         if !operation.may_have_happened() {
             continue; // `phantom_writes` reports rejected writes that were applied.
@@ -65,12 +65,12 @@ fn check_commits(study: &Study<'_>, report: &mut Report) {
         });
     }
     for parts in batches.values() {
-        check_batch(study, parts, report);
+        check_batch(analysis, parts, report);
     }
 }
 
-fn check_batch(study: &Study<'_>, parts: &[Part<'_>], report: &mut Report) {
-    let journal = &study.journal;
+fn check_batch(analysis: &Analysis<'_>, parts: &[Part<'_>], report: &mut Report) {
+    let journal = &analysis.journal;
     let found: Vec<ChangeNumber> = parts.iter().filter_map(|part| part.change).collect();
     let (Some(first), Some(last)) = (found.iter().min(), found.iter().max()) else {
         return;
@@ -126,7 +126,7 @@ fn check_pairs(evidence: &Evidence, report: &mut Report) {
         }
     }
     for (one, other) in pairs(evidence) {
-        for (region, last) in &evidence.finals {
+        for (region, last) in &evidence.final_states {
             let batch_of = |record: &RecordId| match last.reads.get(record) {
                 Some(Observed::Value(value)) => batches.get(&(record, value.as_ref())).copied(),
                 _ => None,

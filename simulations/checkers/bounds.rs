@@ -1,11 +1,11 @@
 //! (i) Resource bounds: no gauge ever exceeds its limit.
 
+use super::analysis::Analysis;
 use super::report::Report;
-use super::study::Study;
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     // The limit is inclusive.
-    for gauge in study
+    for gauge in analysis
         .evidence
         .gauges
         .iter()

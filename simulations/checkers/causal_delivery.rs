@@ -14,13 +14,13 @@ use atoll::model::vector::VersionVector;
 
 use crate::evidence::Logged;
 
+use super::analysis::Analysis;
 use super::report::Report;
-use super::study::Study;
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     let mut logs: BTreeMap<(RegionId, PartitionId), Log> = BTreeMap::new();
     let mut originals: HashMap<(PartitionId, ReplicaId, Seq), &Logged> = HashMap::new();
-    for logged in &study.evidence.logged {
+    for logged in &analysis.evidence.logged {
         let (name, commit) = (LoggedName(logged), &logged.commit);
         let original = *originals
             .entry((logged.partition, commit.origin, commit.first_seq))

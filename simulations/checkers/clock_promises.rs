@@ -8,14 +8,14 @@ use atoll::model::ids::{PartitionId, RegionId};
 
 use crate::evidence::ClosedTimestampEvent;
 
+use super::analysis::Analysis;
 use super::report::Report;
-use super::study::Study;
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    let logged = &study.evidence.logged;
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    let logged = &analysis.evidence.logged;
     let partitions: BTreeSet<PartitionId> = logged.iter().map(|logged| logged.partition).collect();
     let mut highest: BTreeMap<(RegionId, PartitionId), &ClosedTimestampEvent> = BTreeMap::new();
-    let mut closed_timestamps = study.evidence.closed_timestamps.iter().peekable();
+    let mut closed_timestamps = analysis.evidence.closed_timestamps.iter().peekable();
     let entries = logged.iter();
     for logged in entries.filter(|logged| logged.commit.origin.region == logged.region) {
         while let Some(closed) = closed_timestamps.next_if(|closed| closed.order < logged.order) {

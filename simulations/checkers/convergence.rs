@@ -13,11 +13,11 @@ use bytes::Bytes;
 
 use crate::evidence::{FinalRegion, Settled};
 
+use super::analysis::Analysis;
 use super::report::Report;
-use super::study::Study;
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    match &study.evidence.settled {
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    match &analysis.evidence.settled {
         // The run did not wait for convergence, so regions may differ.
         Settled::NotAwaited => return,
         Settled::Never { bound, detail } => report.add(format!(
@@ -26,7 +26,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
         )),
         Settled::After(_) => {}
     }
-    let mut regions = study.evidence.finals.iter();
+    let mut regions = analysis.evidence.final_states.iter();
     let Some((first, left)) = regions.next() else {
         return;
     };

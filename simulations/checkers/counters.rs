@@ -14,33 +14,33 @@ use atoll::model::record::{RecordId, RecordType};
 
 use crate::evidence::{Action, Evidence, Moment, Observed, Operation, Outcome, Settled};
 
-use super::outside::{by_record, is_before, may_have_seen};
+use super::analysis::reference::Frontier;
+use super::analysis::{Analysis, ChangeNumber, Effect};
+use super::causality::{by_record, is_before, may_have_seen};
 use super::report::{OperationName, RecordName, Report, change_name};
-use super::study::reference::Frontier;
-use super::study::{ChangeNumber, Effect, Study};
 
 /// Maximum number of possible sums to enumerate. Beyond this, only the range is checked.
 const SUMS_MAX: usize = 4096;
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    if study.has_logs() {
-        check_sums(study, &acknowledged(study, report), report);
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    if analysis.has_logs() {
+        check_sums(analysis, &acknowledged(analysis, report), report);
     } else {
-        check_without_logs(study.evidence, report);
+        check_without_logs(analysis.evidence, report);
     }
 }
 
-fn is_addition(study: &Study<'_>, change: ChangeNumber) -> bool {
-    matches!(study.journal.change(change).delta, Delta::CounterTotals { .. })
+fn is_addition(analysis: &Analysis<'_>, change: ChangeNumber) -> bool {
+    matches!(analysis.journal.change(change).delta, Delta::CounterTotals { .. })
 }
 
 /// Maps each acknowledged addition to its requested amount. Reports any other logged addition that
 /// does not match a distinct request with an unknown outcome.
-fn acknowledged(study: &Study<'_>, report: &mut Report) -> HashMap<ChangeNumber, i64> {
-    let journal = &study.journal;
+fn acknowledged(analysis: &Analysis<'_>, report: &mut Report) -> HashMap<ChangeNumber, i64> {
+    let journal = &analysis.journal;
     let mut unknown: HashMap<(&RecordId, RegionId, i128), Vec<Moment>> = HashMap::new();
     let mut acknowledged: HashMap<ChangeNumber, i64> = HashMap::new();
-    for (operation, effect, _) in study.operations() {
+    for (operation, effect, _) in analysis.operations() {
         let Action::Add { delta, .. } = operation.action else {
             continue;
         };
@@ -62,7 +62,7 @@ fn acknowledged(study: &Study<'_>, report: &mut Report) -> HashMap<ChangeNumber,
         start_times.sort_unstable_by(|one, other| other.cmp(one));
     }
     for change in journal.changes() {
-        if !is_addition(study, change) || acknowledged.contains_key(&change) {
+        if !is_addition(analysis, change) || acknowledged.contains_key(&change) {
             continue;
         }
         let facts = journal.change(change);
@@ -84,8 +84,8 @@ fn acknowledged(study: &Study<'_>, report: &mut Report) -> HashMap<ChangeNumber,
     acknowledged
 }
 
-fn check_sums(study: &Study<'_>, requested: &HashMap<ChangeNumber, i64>, report: &mut Report) {
-    let journal = &study.journal;
+fn check_sums(analysis: &Analysis<'_>, requested: &HashMap<ChangeNumber, i64>, report: &mut Report) {
+    let journal = &analysis.journal;
     let is_reset = |delta: &Delta| matches!(delta, Delta::CounterFloors { .. });
     let amount = |change: ChangeNumber| {
         let requested = requested.get(&change).map(|amount| i128::from(*amount));
@@ -101,9 +101,9 @@ fn check_sums(study: &Study<'_>, requested: &HashMap<ChangeNumber, i64>, report:
         let resets = Frontier::for_row(journal, *row, is_reset);
         let changes = journal.row(*row).changes.iter().copied();
         let remaining =
-            changes.filter(|change| is_addition(study, *change) && !resets.covers(journal, *change));
+            changes.filter(|change| is_addition(analysis, *change) && !resets.covers(journal, *change));
         let sum: i128 = remaining.map(amount).sum();
-        for (region, final_region) in study.settled_regions() {
+        for (region, final_region) in analysis.settled_regions() {
             if let Some(Observed::Total(total)) = final_region.reads.get(record.id)
                 && i128::from(*total) != sum
             {
@@ -131,7 +131,7 @@ fn check_without_logs(evidence: &Evidence, report: &mut Report) {
             .collect();
         if is_settled {
             let sums = Sums::for_final_state(&operations, &resets);
-            for (region, final_region) in &evidence.finals {
+            for (region, final_region) in &evidence.final_states {
                 if let Some(Observed::Total(total)) = final_region.reads.get(record)
                     && !sums.contains(i128::from(*total))
                 {

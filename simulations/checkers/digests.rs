@@ -4,11 +4,11 @@
 use atoll::model::digest::{DigestSum, combined_root};
 use data_encoding::HEXLOWER;
 
+use super::analysis::Analysis;
 use super::report::Report;
-use super::study::Study;
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    for (region, final_region) in &study.evidence.finals {
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    for (region, final_region) in &analysis.evidence.final_states {
         let (reported, scanned) = (&final_region.digests, &final_region.scanned_digests);
         // Scanned digests are empty in black-box runs.
         if reported != scanned && !scanned.is_empty() {

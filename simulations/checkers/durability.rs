@@ -20,19 +20,19 @@ use bytes::Bytes;
 
 use crate::evidence::{Action, FinalRegion, Operation};
 
-use super::durability_without_logs;
-use super::report::{OperationName, Report, change_name};
-use super::study::expectation::{content, field_value, is_equal, is_same_json, object_value};
-use super::study::reference::{
+use super::analysis::expectation::{content, field_value, is_equal, is_same_json, object_value};
+use super::analysis::reference::{
     Frontier, final_state, is_discarded, is_purged, stores_value, supersedes_observed,
 };
-use super::study::{ChangeNumber, Effect, Journal, Study};
+use super::analysis::{Analysis, ChangeNumber, Effect, Journal};
+use super::durability_without_logs;
+use super::report::{OperationName, Report, change_name};
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    if !study.has_logs() {
-        return durability_without_logs::check(study.evidence, report);
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    if !analysis.has_logs() {
+        return durability_without_logs::check(analysis.evidence, report);
     }
-    for (operation, effect, _) in study.operations() {
+    for (operation, effect, _) in analysis.operations() {
         let name = OperationName(operation);
         match effect {
             Effect::Unreported => {}
@@ -44,12 +44,12 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
             )),
             Effect::NoOp => {}
             Effect::Change(change) => {
-                check_change(&study.journal, operation, change, report);
-                check_replicated(study, operation, change, report);
+                check_change(&analysis.journal, operation, change, report);
+                check_replicated(analysis, operation, change, report);
             }
         }
     }
-    check_conflict_logs(study, report);
+    check_conflict_logs(analysis, report);
 }
 
 /// Returns whether the action produces a change regardless of the current state.
@@ -144,12 +144,17 @@ fn ends_with<T>(
 }
 
 /// Checks that the change reached every region.
-fn check_replicated(study: &Study<'_>, operation: &Operation, change: ChangeNumber, report: &mut Report) {
-    let facts = study.journal.change(change);
-    for (region, final_region) in study.settled_regions() {
+fn check_replicated(
+    analysis: &Analysis<'_>,
+    operation: &Operation,
+    change: ChangeNumber,
+    report: &mut Report,
+) {
+    let facts = analysis.journal.change(change);
+    for (region, final_region) in analysis.settled_regions() {
         let vector = final_region.vectors.get(&facts.partition);
         let is_present = if final_region.vectors.is_empty() {
-            study.journal.log_position(*region, change).is_some()
+            analysis.journal.log_position(*region, change).is_some()
         } else {
             vector.is_some_and(|vector| vector.covers(&facts.dot))
         };
@@ -157,7 +162,7 @@ fn check_replicated(study: &Study<'_>, operation: &Operation, change: ChangeNumb
             report.add(format!(
                 "{} was acknowledged but never reached {region}: version vector {vector:?} is missing {}",
                 OperationName(operation),
-                change_name(&study.journal, change)
+                change_name(&analysis.journal, change)
             ));
         }
     }
@@ -166,21 +171,21 @@ fn check_replicated(study: &Study<'_>, operation: &Operation, change: ChangeNumb
 /// Identifies a losing version by record, field and version.
 type LosingVersionKey<'a> = (&'a RecordId, Option<&'a str>, Version);
 
-fn check_conflict_logs(study: &Study<'_>, report: &mut Report) {
-    let (journal, lost) = (&study.journal, lost_everywhere(&study.journal));
+fn check_conflict_logs(analysis: &Analysis<'_>, report: &mut Report) {
+    let (journal, lost) = (&analysis.journal, lost_everywhere(&analysis.journal));
     // For resynced partitions, the source region resolved the conflicts and recorded them in its
     // own conflict log.
-    let logged = study.evidence.logged.iter();
+    let logged = analysis.evidence.logged.iter();
     let resynced = logged.filter(|logged| logged.index == LogIndex(0));
     let resynced: HashSet<(RegionId, PartitionId)> =
         resynced.map(|logged| (logged.region, logged.partition)).collect();
-    for (region, final_region) in study.settled_regions() {
+    for (region, final_region) in analysis.settled_regions() {
         let mut conflict_log: HashMap<LosingVersionKey<'_>, Option<&Bytes>> = HashMap::new();
         for entry in &final_region.conflict_log {
             let field = entry.field.as_ref().map(|field| field.as_str());
             conflict_log.insert((&entry.record, field, entry.losing_version), entry.value.as_ref());
         }
-        let local_replay = study.replays.get(region);
+        let local_replay = analysis.replays.get(region);
         let lost_locally = local_replay.map_or(&[][..], |replay| &replay.losing_versions);
         for losing_version in lost.iter().chain(lost_locally).copied() {
             let facts = journal.change(losing_version);

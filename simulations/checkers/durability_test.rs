@@ -116,7 +116,7 @@ fn detects_missing_conflict_entry_without_logs() {
     let mut evidence = without_logs(conflict());
     // The winning write started after the losing write finished, so it may have observed it.
     evidence
-        .finals
+        .final_states
         .values_mut()
         .for_each(|last| last.conflict_log.clear());
     assert_passes(&evidence, CHECKER);

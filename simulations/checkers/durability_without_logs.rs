@@ -10,9 +10,9 @@ use atoll::model::record::{RecordId, RecordType, Version};
 
 use crate::evidence::{Action, Evidence, Observed, Operation, Settled};
 
-use super::outside::{by_record, may_add, may_have_seen, may_remove};
+use super::analysis::expectation::is_same_json;
+use super::causality::{by_record, may_add, may_have_seen, may_remove};
 use super::report::{OperationName, Report};
-use super::study::expectation::is_same_json;
 
 /// Values found in any region's conflict log.
 type LosingValues<'a> = HashSet<(&'a RecordId, &'a [u8])>;
@@ -23,14 +23,14 @@ pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
         return;
     }
     let entries = evidence
-        .finals
+        .final_states
         .values()
         .flat_map(|final_region| &final_region.conflict_log);
     let conflict_log: LosingValues<'_> = entries
         .filter_map(|entry| Some((&entry.record, entry.value.as_deref()?)))
         .collect();
     for (record, operations) in by_record(evidence) {
-        for (region, final_region) in &evidence.finals {
+        for (region, final_region) in &evidence.final_states {
             let Some(observed) = final_region.reads.get(record) else {
                 continue;
             };

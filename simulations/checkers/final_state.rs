@@ -1,5 +1,5 @@
 //! (a, b) Final state: the rows, listing index and reads in every region match a reference model
-//! ([`super::study::reference`]) that evaluates all logged changes independently of the merge code.
+//! ([`super::analysis::reference`]) that evaluates all logged changes independently of the merge code.
 //! This catches regions converging on the same wrong state.
 
 use std::cmp::Reverse;
@@ -18,21 +18,21 @@ use bytes::Bytes;
 
 use crate::evidence::FinalRegion;
 
+use super::analysis::expectation::{Expectation, content};
+use super::analysis::reference::{final_state, is_discarded};
+use super::analysis::{Analysis, ChangeNumber, Journal, RecordNumber, RowNumber, RowState};
 use super::report::{RecordName, Report};
-use super::study::expectation::{Expectation, content};
-use super::study::reference::{final_state, is_discarded};
-use super::study::{ChangeNumber, Journal, RecordNumber, RowNumber, RowState, Study};
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    if !study.has_logs() {
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    if !analysis.has_logs() {
         return;
     }
-    let journal = &study.journal;
+    let journal = &analysis.journal;
     let expected = Expected {
         journal,
         states: journal.rows().map(|row| final_state(journal, row)).collect(),
     };
-    for (region, final_region) in study.settled_regions() {
+    for (region, final_region) in analysis.settled_regions() {
         expected.check_rows(*region, final_region, report);
         expected.check_index(*region, final_region, report);
         expected.check_reads(*region, final_region, report);

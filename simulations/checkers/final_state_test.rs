@@ -53,7 +53,7 @@ fn detects_rows_and_listings_inconsistent_with_logs() {
     assert_passes(&all_record_types(), CHECKER);
     for (part, edit) in edits {
         let mut evidence = all_record_types();
-        evidence.finals.values_mut().for_each(edit);
+        evidence.final_states.values_mut().for_each(edit);
         assert_found(&evidence, CHECKER, part);
     }
 }

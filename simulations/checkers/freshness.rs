@@ -12,35 +12,35 @@ use std::time::Duration;
 
 use crate::evidence::{Action, Guarantee, Moment, Operation};
 
+use super::analysis::{Analysis, ChangeNumber, Effect, RecordNumber, Window};
 use super::report::{OperationName, Report, change_name};
-use super::study::{ChangeNumber, Effect, RecordNumber, Study, Window};
 
 /// A write, its acknowledgment time and its last change.
 type Written<'a> = (&'a Operation, Moment, ChangeNumber);
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     let mut written: HashMap<RecordNumber, Vec<Written<'_>>> = HashMap::new();
-    for (operation, effect, window) in study.operations() {
+    for (operation, effect, window) in analysis.operations() {
         if let (Effect::Change(change), Some(window), Some(ended)) = (effect, window, operation.ended) {
             let record_writes = written.entry(window.record).or_default();
             record_writes.push((operation, ended, change));
         }
     }
-    for (operation, effect, window) in study.operations() {
+    for (operation, effect, window) in analysis.operations() {
         if let Some(window) = window
             && let Some(record_writes) = written.get(&window.record)
         {
             if operation.action.is_write() {
-                check_write(study, (operation, effect), window, record_writes, report);
+                check_write(analysis, (operation, effect), window, record_writes, report);
             } else {
-                check_read(study, operation, window, record_writes, report);
+                check_read(analysis, operation, window, record_writes, report);
             }
         }
     }
 }
 
 fn check_write(
-    study: &Study<'_>,
+    analysis: &Analysis<'_>,
     (write, effect): (&Operation, Effect),
     window: &Window,
     written: &[Written<'_>],
@@ -49,7 +49,7 @@ fn check_write(
     if write.guarantee != Guarantee::Majority || matches!(write.action, Action::Add { .. }) {
         return;
     }
-    let journal = &study.journal;
+    let journal = &analysis.journal;
     let position = match effect {
         Effect::Change(change) => journal.log_position(write.region, change),
         Effect::NoOp => Some(window.upper),
@@ -72,13 +72,13 @@ fn check_write(
 }
 
 fn check_read(
-    study: &Study<'_>,
+    analysis: &Analysis<'_>,
     read: &Operation,
     window: &Window,
     written: &[Written<'_>],
     report: &mut Report,
 ) {
-    let journal = &study.journal;
+    let journal = &analysis.journal;
     // The linearizability checker reports reads that match no log position.
     let (Some(matching), Some(response)) = (window.matching, read.response()) else {
         return;

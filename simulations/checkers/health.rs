@@ -8,8 +8,8 @@ use atoll::model::health::RegionState;
 
 use crate::evidence::HealthHistory;
 
+use super::analysis::Analysis;
 use super::report::Report;
-use super::study::Study;
 
 /// Maximum transitions per stabilization period: one each to recovering, healthy, degraded and
 /// unhealthy.
@@ -18,8 +18,8 @@ const TRANSITIONS_PER_PERIOD: u128 = 4;
 /// missing data, enter recovery, and leave it without a stabilization period.
 const JOIN_TRANSITIONS: u128 = 2;
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    for history in &study.evidence.health {
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    for history in &analysis.evidence.health {
         check_history(history, report);
     }
 }

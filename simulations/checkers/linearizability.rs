@@ -4,7 +4,7 @@
 //!
 //! - Each write became durable between its start and end, after everything known to be visible when
 //!   it started.
-//! - Each read returns a state within its window ([`super::study::windows`]).
+//! - Each read returns a state within its window ([`super::analysis::windows`]).
 //! - An accepted precondition holds immediately before its change. A rejected one fails at some
 //!   point in the window.
 //! - A write's response reflects the state immediately after the write.
@@ -19,24 +19,24 @@ use atoll::model::record::RecordType;
 
 use crate::evidence::{Action, Condition, Observed, Operation, Outcome};
 
+use super::analysis::expectation::Expectation;
+use super::analysis::{Analysis, ChangeNumber, Effect, Replay, RowNumber, RowState, Window};
 use super::preconditions::{ObservedTags, PreconditionState};
 use super::register_histories;
 use super::report::{OperationName, Report, change_name};
-use super::study::expectation::Expectation;
-use super::study::{ChangeNumber, Effect, Replay, RowNumber, RowState, Study, Window};
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    if !study.has_logs() {
-        return register_histories::check(study.evidence, report);
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    if !analysis.has_logs() {
+        return register_histories::check(analysis.evidence, report);
     }
-    let observed_tags = ObservedTags::from_evidence(study.evidence, report);
-    for (operation, effect, window) in study.operations() {
+    let observed_tags = ObservedTags::from_evidence(analysis.evidence, report);
+    for (operation, effect, window) in analysis.operations() {
         let checker = OperationCheck {
-            study,
+            analysis,
             observed_tags: &observed_tags,
             operation,
             window,
-            replay: study.replays.get(&operation.region),
+            replay: analysis.replays.get(&operation.region),
         };
         let violation = match effect {
             _ if !operation.action.is_write() => checker.check_read(),
@@ -69,7 +69,7 @@ pub(crate) fn holds(condition: &Condition, tag: Option<&str>) -> bool {
 /// Checks one operation against its region's log. Each check returns a description of the
 /// violation, if any.
 struct OperationCheck<'a> {
-    study: &'a Study<'a>,
+    analysis: &'a Analysis<'a>,
     observed_tags: &'a ObservedTags<'a>,
     operation: &'a Operation,
     window: Option<&'a Window>,
@@ -101,7 +101,7 @@ impl OperationCheck<'_> {
     }
 
     fn check_position(&self, change: ChangeNumber) -> Option<String> {
-        let journal = &self.study.journal;
+        let journal = &self.analysis.journal;
         let region = self.operation.region;
         let (log_position, window) = (journal.log_position(region, change)?, self.window?);
         let durable_at = journal.logged_at(region, change)?;
@@ -120,19 +120,19 @@ impl OperationCheck<'_> {
     }
 
     fn check_precondition(&self, change: ChangeNumber) -> Option<String> {
-        let before = self.replay?.before(&self.study.journal, change)?;
+        let before = self.replay?.before(&self.analysis.journal, change)?;
         let held = self.precondition_state(before);
         (self.meets(&held) == Some(false)).then(|| {
             format!(
                 "was applied although its precondition did not hold: immediately before {} the \
                  row held {held}",
-                change_name(&self.study.journal, change)
+                change_name(&self.analysis.journal, change)
             )
         })
     }
 
     fn precondition_state(&self, state: Option<&RowState>) -> PreconditionState {
-        PreconditionState::from_row(&self.study.journal, self.operation.record.record_type, state)
+        PreconditionState::from_row(&self.analysis.journal, self.operation.record.record_type, state)
     }
 
     /// Evaluates the operation's precondition against `held`. Returns `None` if the
@@ -143,7 +143,7 @@ impl OperationCheck<'_> {
 
     /// Returns the row that the precondition targets, or `None` if it has no logged changes.
     fn precondition_row(&self, window: &Window) -> Option<RowNumber> {
-        let journal = &self.study.journal;
+        let journal = &self.analysis.journal;
         match self.operation.action.only_member() {
             Some(member) => journal.part(window.record, member),
             None => journal.record(window.record).rows.first().copied(),
@@ -153,7 +153,7 @@ impl OperationCheck<'_> {
     /// Checks that a write's response reflects the state immediately after the write.
     fn check_response(&self, change: ChangeNumber) -> Option<String> {
         let response = self.operation.response()?;
-        let after = self.replay?.after(&self.study.journal, change)?;
+        let after = self.replay?.after(&self.analysis.journal, change)?;
         match (&response.observed, after) {
             (Observed::Total(observed), RowState::Total(total)) if i128::from(*observed) != *total => {
                 return Some(format!(
@@ -174,14 +174,14 @@ impl OperationCheck<'_> {
                     ));
                 }
             },
-            _ => self.study.journal.change(change).version.to_string(),
+            _ => self.analysis.journal.change(change).version.to_string(),
         };
         (tag != expected).then(|| format!("returned tag {tag:?}, but the written version has tag {expected}"))
     }
 
     /// Checks that a request's removals took effect before its additions.
     fn check_removals(&self, last: ChangeNumber) -> Option<String> {
-        let (journal, window) = (&self.study.journal, self.window?);
+        let (journal, window) = (&self.analysis.journal, self.window?);
         let log_position = journal.log_position(self.operation.region, last)?;
         let additions = match &self.operation.action {
             Action::ChangeMembers { add, .. } => add.len(),
@@ -261,7 +261,7 @@ impl OperationCheck<'_> {
     fn check_noop_removal(&self) -> Option<String> {
         let (window, replay) = (self.window?, self.replay?);
         let always_present = |part: &&String| {
-            let Some(row) = self.study.journal.part(window.record, part) else {
+            let Some(row) = self.analysis.journal.part(window.record, part) else {
                 return false;
             };
             let initial = replay.at(row, window.lower).map_or(&[][..], RowState::live);

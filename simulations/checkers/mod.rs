@@ -44,17 +44,19 @@
 //! - `digests` (j): final partition digests match a full scan, and the root matches the partition
 //!   digests.
 //!
-//! `study` computes shared facts from an independent interpretation of the logs, `outside` infers
-//! causality without logs, and `situations` measures coverage. All checkers assume that register
-//! and field values are unique, that each client runs one operation at a time, and that member and
-//! field listings fit in one page.
+//! `analysis` computes shared facts from an independent interpretation of the logs, `causality`
+//! infers causality without logs, and `situations` measures coverage. All checkers assume that
+//! register and field values are unique, that each client runs one operation at a time, and that
+//! member and field listings fit in one page.
 //!
 //! Checkers favor soundness: an undecidable case is not reported. The unit tests cover violations
 //! that the mutation corpus does not produce, and checking without logs.
 
+mod analysis;
 mod batches;
 mod bounds;
 mod causal_delivery;
+mod causality;
 mod clock_promises;
 mod convergence;
 mod counters;
@@ -65,7 +67,6 @@ mod final_state;
 mod freshness;
 mod health;
 mod linearizability;
-mod outside;
 mod phantom_writes;
 mod preconditions;
 mod purges;
@@ -75,9 +76,7 @@ mod resurrection;
 mod resurrection_without_logs;
 mod session_guarantees;
 mod sessions_without_logs;
-#[allow(dead_code, reason = "not used for histories recorded over HTTP")]
 pub(crate) mod situations;
-mod study;
 mod watermarks;
 mod wing_gong;
 
@@ -118,11 +117,11 @@ mod wing_gong_test;
 
 use crate::evidence::Violation;
 
+pub use analysis::Analysis;
 use report::Report;
-pub(crate) use study::Study;
 
 /// A checker, which appends violations to the report.
-type Check = fn(&Study<'_>, &mut Report);
+type Check = fn(&Analysis<'_>, &mut Report);
 
 /// All checkers, by name.
 const CHECKERS: [(&str, Check); 17] = [
@@ -146,11 +145,11 @@ const CHECKERS: [(&str, Check); 17] = [
 ];
 
 /// Runs every checker and returns all violations.
-pub(crate) fn check_all(study: &Study<'_>) -> Vec<Violation> {
+pub fn check_all(analysis: &Analysis<'_>) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (name, check) in CHECKERS {
         let mut report = Report::default();
-        check(study, &mut report);
+        check(analysis, &mut report);
         violations.extend(report.into_violations(name));
     }
     violations

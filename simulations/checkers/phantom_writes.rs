@@ -12,14 +12,14 @@ use atoll::model::record::RecordId;
 
 use crate::evidence::{Action, EXPIRING, Evidence, Guarantee, Moment, Observed, Operation};
 
-use super::outside::{by_record, is_before};
+use super::analysis::expectation::{content, is_same_json};
+use super::analysis::{Analysis, ChangeNumber, Journal};
+use super::causality::{by_record, is_before};
 use super::report::{OperationName, RecordName, Report, change_name, text};
-use super::study::expectation::{content, is_same_json};
-use super::study::{ChangeNumber, Journal, Study};
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    check_logs(study, report);
-    check_reads(study.evidence, report);
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    check_logs(analysis, report);
+    check_reads(analysis.evidence, report);
 }
 
 /// The parts of a change needed to match it to a request.
@@ -80,8 +80,8 @@ fn write_target<'a>(homed: &HashSet<&RecordId>, record: &'a RecordId, region: Re
     (record, (!homed.contains(record)).then_some(region))
 }
 
-fn check_logs(study: &Study<'_>, report: &mut Report) {
-    let (journal, operations) = (&study.journal, &study.evidence.operations);
+fn check_logs(analysis: &Analysis<'_>, report: &mut Report) {
+    let (journal, operations) = (&analysis.journal, &analysis.evidence.operations);
     let homed = operations
         .iter()
         .filter(|operation| operation.guarantee == Guarantee::Home);
@@ -149,7 +149,7 @@ fn check_reads(evidence: &Evidence, report: &mut Report) {
                 ));
             }
         }
-        for (region, final_region) in &evidence.finals {
+        for (region, final_region) in &evidence.final_states {
             let observed = final_region.reads.get(record);
             for phantom in observed
                 .into_iter()

@@ -10,10 +10,10 @@ use atoll::model::record::{RecordId, RecordType};
 
 use crate::evidence::{Condition, Evidence, Observed, Operation};
 
+use super::analysis::expectation::{entity_tag, member_tag};
+use super::analysis::{Journal, RowState};
 use super::linearizability::holds;
 use super::report::{OperationName, Report};
-use super::study::expectation::{entity_tag, member_tag};
-use super::study::{Journal, RowState};
 
 /// A row's state when a precondition was evaluated.
 pub(crate) enum PreconditionState {

@@ -10,11 +10,11 @@ use atoll::model::object::ObjectValue;
 use atoll::model::rows::Purge;
 use atoll::model::vector::Dot;
 
+use super::analysis::{Analysis, ChangeNumber, Journal};
 use super::report::{Report, change_name};
-use super::study::{ChangeNumber, Journal, Study};
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    let journal = &study.journal;
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    let journal = &analysis.journal;
     for row in journal.rows() {
         let changes = &journal.row(row).changes;
         let by_dot = changes

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use crate::evidence::{Action, Condition, Evidence};
 
 use super::test_cluster::{Cluster, add_if, assert_accepted, contains, fields, members, members_if, put_if};
-use super::{Study, check_all, situations};
+use super::{Analysis, check_all, situations};
 
 const CLIENTS: u64 = 6;
 const REGIONS: usize = 3;
@@ -199,7 +199,7 @@ fn random_histories_cover_all_reachable_situations() {
     let mut sum: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in 0..150 {
         let evidence = history(numbers(seed).take(600));
-        for (name, count) in situations::count(&Study::new(&evidence)) {
+        for (name, count) in situations::count(&Analysis::new(&evidence)) {
             *sum.entry(name).or_insert(0) += count;
         }
     }
@@ -224,7 +224,7 @@ fn long_history_is_checked_quickly() {
     let operations = evidence.operations.len();
     assert!(operations > 2500, "{operations}");
     let started = std::time::Instant::now();
-    assert_eq!(check_all(&Study::new(&evidence)), []);
+    assert_eq!(check_all(&Analysis::new(&evidence)), []);
     let elapsed = started.elapsed();
     println!(
         "{operations} operations, {} log entries: {elapsed:?}",

@@ -10,7 +10,7 @@ use atoll::model::record::RecordType;
 
 use crate::evidence::{Action, ClientId, Condition, Evidence, Guarantee, Observed, Operation, Outcome};
 
-use super::outside::by_record;
+use super::causality::by_record;
 use super::report::{OperationName, RecordName, Report};
 use super::wing_gong::{Attempt, Requirement, Step, Value, Verdict, search};
 

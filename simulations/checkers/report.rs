@@ -7,7 +7,7 @@ use atoll::model::record::RecordId;
 
 use crate::evidence::{Operation, Outcome, Violation};
 
-use super::study::{ChangeNumber, Journal};
+use super::analysis::{ChangeNumber, Journal};
 
 /// Maximum number of violations retained per checker. One bug can affect thousands of operations.
 const DETAILS_MAX: usize = 20;

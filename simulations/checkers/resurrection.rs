@@ -13,26 +13,26 @@ use atoll::wire::values::decode_row;
 
 use crate::evidence::{Action, Observed, Operation};
 
+use super::analysis::expectation::{content, field_value, is_same_json};
+use super::analysis::reference::{Frontier, stores_value, supersedes_observed};
+use super::analysis::replay::replaces;
+use super::analysis::{Analysis, ChangeNumber, Journal, RowNumber, Window};
 use super::report::{OperationName, RecordName, Report, change_name, text};
 use super::resurrection_without_logs;
-use super::study::expectation::{content, field_value, is_same_json};
-use super::study::reference::{Frontier, stores_value, supersedes_observed};
-use super::study::replay::replaces;
-use super::study::{ChangeNumber, Journal, RowNumber, Study, Window};
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    if !study.has_logs() {
-        return resurrection_without_logs::check(study.evidence, report);
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    if !analysis.has_logs() {
+        return resurrection_without_logs::check(analysis.evidence, report);
     }
-    let journal = &study.journal;
+    let journal = &analysis.journal;
     // For each row, the changes observed by its removals and writes.
     let frontiers = journal
         .rows()
         .map(|row| Frontier::for_row(journal, row, supersedes_observed));
     let frontiers: Vec<Frontier> = frontiers.collect();
     let is_removed = |change: ChangeNumber| frontiers[journal.change(change).row.0].covers(journal, change);
-    check_rows(study, &is_removed, report);
-    for (region, final_region) in study.settled_regions() {
+    check_rows(analysis, &is_removed, report);
+    for (region, final_region) in analysis.settled_regions() {
         for (record, observed) in &final_region.reads {
             for value in resurrected_values(journal, record, observed, &is_removed, &|_| true) {
                 report.add(format!(
@@ -43,7 +43,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
             }
         }
     }
-    for (read, _, window) in study.operations() {
+    for (read, _, window) in analysis.operations() {
         // A read that matches a log position in its window cannot contain resurrected data.
         if let Some(window) = window.filter(|window| !read.action.is_write() && window.matching.is_none()) {
             check_read(journal, read, window, report);
@@ -52,14 +52,14 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
 }
 
 /// Checks every dot in the final stored rows.
-fn check_rows(study: &Study<'_>, is_removed: &dyn Fn(ChangeNumber) -> bool, report: &mut Report) {
-    let journal = &study.journal;
+fn check_rows(analysis: &Analysis<'_>, is_removed: &dyn Fn(ChangeNumber) -> bool, report: &mut Report) {
+    let journal = &analysis.journal;
     let mut by_dot: HashMap<(PartitionId, Dot), ChangeNumber> = HashMap::new();
     for number in journal.changes() {
         let change = journal.change(number);
         by_dot.insert((change.partition, change.dot), number);
     }
-    for (region, final_region) in study.settled_regions() {
+    for (region, final_region) in analysis.settled_regions() {
         for (key, value) in &final_region.rows {
             let Ok(key) = RowKey::decode(key) else { continue };
             for dot in dots(key.row.record.record_type, value) {

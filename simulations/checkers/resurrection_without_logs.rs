@@ -6,7 +6,7 @@ use atoll::model::record::RecordType;
 
 use crate::evidence::{Action, Evidence, Observed, Operation, Settled};
 
-use super::outside::{Observations, by_record, is_before, may_add, may_remove};
+use super::causality::{Observations, by_record, is_before, may_add, may_remove};
 use super::report::{OperationName, RecordName, Report, text};
 
 /// Reports resurrected values.
@@ -18,7 +18,7 @@ pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
             operations: &operations,
             is_set: record.record_type == RecordType::Set,
         };
-        for (region, final_region) in evidence.finals.iter().filter(|_| is_settled) {
+        for (region, final_region) in evidence.final_states.iter().filter(|_| is_settled) {
             let Some(observed) = final_region.reads.get(record) else {
                 continue;
             };

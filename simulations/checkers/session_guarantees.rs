@@ -14,19 +14,19 @@ use atoll::model::ids::{PartitionId, ReplicaId};
 
 use crate::evidence::{Observed, Operation, SessionId};
 
-use super::outside::is_before;
+use super::analysis::expectation::{Expectation, field_value, visible};
+use super::analysis::{Analysis, ChangeNumber, Effect, Journal, RowState, Window};
+use super::causality::is_before;
 use super::report::{OperationName, Report, change_name};
 use super::sessions_without_logs;
-use super::study::expectation::{Expectation, field_value, visible};
-use super::study::{ChangeNumber, Effect, Journal, RowState, Study, Window};
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    if !study.has_logs() {
-        return sessions_without_logs::check(study.evidence, report);
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
+    if !analysis.has_logs() {
+        return sessions_without_logs::check(analysis.evidence, report);
     }
-    let journal = &study.journal;
+    let journal = &analysis.journal;
     let mut sessions: BTreeMap<SessionId, Session<'_>> = BTreeMap::new();
-    for (operation, effect, window) in study.operations() {
+    for (operation, effect, window) in analysis.operations() {
         let session = sessions.entry(operation.session).or_default();
         session.catch_up(journal, operation);
         let Some(window) = window else { continue };
@@ -58,7 +58,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
                         change_name(journal, unseen)
                     ));
                 }
-                observed_changes(study, operation, window)
+                observed_changes(analysis, operation, window)
             }
             _ => Vec::new(),
         };
@@ -107,12 +107,12 @@ impl Session<'_> {
 }
 
 /// Returns the changes that produced a read's result.
-fn observed_changes(study: &Study<'_>, operation: &Operation, window: &Window) -> Vec<ChangeNumber> {
-    let journal = &study.journal;
+fn observed_changes(analysis: &Analysis<'_>, operation: &Operation, window: &Window) -> Vec<ChangeNumber> {
+    let journal = &analysis.journal;
     let (Some(response), Some(matching)) = (operation.response(), window.matching) else {
         return Vec::new();
     };
-    let Some(replay) = study.replays.get(&operation.region) else {
+    let Some(replay) = analysis.replays.get(&operation.region) else {
         return Vec::new();
     };
     if let Observed::Total(_) = response.observed {

@@ -11,7 +11,7 @@ use atoll::model::record::{RecordId, Version};
 
 use crate::evidence::{Action, Evidence, Observed, Operation, SessionId};
 
-use super::outside::{by_record, is_before, may_remove};
+use super::causality::{by_record, is_before, may_remove};
 use super::report::{OperationName, Report};
 
 /// Reports session guarantee violations.

@@ -10,9 +10,9 @@ use atoll::model::record::RecordType;
 
 use crate::evidence::{Action, Condition, Evidence, Guarantee, Observed, Operation, Outcome};
 
-use super::study::expectation::content;
-use super::study::journal::{CommitFacts, LogEntry};
-use super::study::{CommitNumber, Effect, Journal, Study, Window};
+use super::analysis::expectation::content;
+use super::analysis::journal::{CommitFacts, LogEntry};
+use super::analysis::{Analysis, CommitNumber, Effect, Journal, Window};
 
 /// All situation names, so that unreached situations are reported with a count of zero.
 const NAMES: [&str; 27] = [
@@ -50,12 +50,12 @@ const NAMES: [&str; 27] = [
 const NEIGHBORS_MAX: usize = 16;
 
 /// Counts the occurrences of each situation.
-pub(crate) fn count(study: &Study<'_>) -> BTreeMap<&'static str, u64> {
+pub(crate) fn count(analysis: &Analysis<'_>) -> BTreeMap<&'static str, u64> {
     let mut counts = Counts(NAMES.into_iter().map(|name| (name, 0)).collect());
-    count_outcomes(study, &mut counts);
-    count_conflicts(&study.journal, &mut counts);
-    count_orders(&study.journal, &mut counts);
-    count_homes(study.evidence, &mut counts);
+    count_outcomes(analysis, &mut counts);
+    count_conflicts(&analysis.journal, &mut counts);
+    count_orders(&analysis.journal, &mut counts);
+    count_homes(analysis.evidence, &mut counts);
     counts.0
 }
 
@@ -71,11 +71,11 @@ impl Counts {
     }
 }
 
-fn count_outcomes(study: &Study<'_>, counts: &mut Counts) {
-    let journal = &study.journal;
+fn count_outcomes(analysis: &Analysis<'_>, counts: &mut Counts) {
+    let journal = &analysis.journal;
     let written = journal.changes().filter_map(|change| content(journal, change));
     let written: HashSet<&[u8]> = written.map(AsRef::as_ref).collect();
-    for (operation, effect, window) in study.operations() {
+    for (operation, effect, window) in analysis.operations() {
         let is_conditional = *operation.action.condition() != Condition::None;
         let is_non_register = is_conditional && operation.record.record_type != RecordType::Register;
         match &operation.outcome {
@@ -92,7 +92,7 @@ fn count_outcomes(study: &Study<'_>, counts: &mut Counts) {
                 counts.add_if("precondition on a member or counter failed", is_non_register);
                 // The record changed while the write was in flight, so the outcome depended on
                 // timing.
-                counts.add_if("preconditions raced", has_changed(study, window));
+                counts.add_if("preconditions raced", has_changed(analysis, window));
             }
             Outcome::Rejected { .. } if operation.action.is_write() => {
                 counts.add("write rejected without effect", 1);
@@ -109,10 +109,10 @@ fn count_outcomes(study: &Study<'_>, counts: &mut Counts) {
             _ => {}
         }
     }
-    let finals = study.evidence.finals.values();
+    let final_states = analysis.evidence.final_states.values();
     counts.add(
         "conflict log entry",
-        finals
+        final_states
             .map(|final_region| final_region.conflict_log.len() as u64)
             .sum(),
     );
@@ -128,9 +128,9 @@ fn count_homes(evidence: &Evidence, counts: &mut Counts) {
     }
 }
 
-fn has_changed(study: &Study<'_>, window: Option<&Window>) -> bool {
+fn has_changed(analysis: &Analysis<'_>, window: Option<&Window>) -> bool {
     let Some(window) = window else { return false };
-    study.replays.values().any(|replay| {
+    analysis.replays.values().any(|replay| {
         let mut later = replay.steps_after(window.record, window.lower);
         later
             .next()

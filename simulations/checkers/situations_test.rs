@@ -3,7 +3,7 @@
 
 use crate::evidence::{Action, Condition};
 
-use super::Study;
+use super::Analysis;
 use super::situations::count;
 use super::test_cluster::{Cluster, add, delete, fields, members, put, put_if};
 
@@ -11,7 +11,7 @@ use super::test_cluster::{Cluster, add, delete, fields, members, put, put_if};
 fn counts(script: impl Fn(&mut Cluster)) -> Vec<(&'static str, u64)> {
     let mut cluster = Cluster::new(&["ap", "eu", "us"]);
     script(&mut cluster);
-    let mut counts = count(&Study::new(&cluster.finish()));
+    let mut counts = count(&Analysis::new(&cluster.finish()));
     // Ignore reordering, which accompanies every conflict and many other situations.
     counts.retain(|name, count| *count > 0 && *name != "commits logged in different orders");
     counts.into_iter().collect()

@@ -5,14 +5,14 @@ use std::collections::HashMap;
 
 use atoll::model::ids::{PartitionId, RegionId, ReplicaId, Seq};
 
+use super::analysis::Analysis;
 use super::report::Report;
-use super::study::Study;
 
-pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
+pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     // Highest contiguous durable sequence number per region, partition and replica.
     let mut durable: HashMap<(RegionId, PartitionId, ReplicaId), Seq> = HashMap::new();
-    let mut logged = study.evidence.logged.iter().peekable();
-    for advertised in &study.evidence.advertised {
+    let mut logged = analysis.evidence.logged.iter().peekable();
+    for advertised in &analysis.evidence.advertised {
         while let Some(next) = logged.next_if(|next| next.order < advertised.order) {
             let name = (next.region, next.partition, next.commit.origin);
             let last = durable.entry(name).or_insert(0);

@@ -86,7 +86,7 @@ pub struct Evidence {
     /// Health transitions, grouped by node boot.
     pub health: Vec<HealthHistory>,
     /// Each region's state after faults were healed and writes stopped.
-    pub finals: BTreeMap<RegionId, FinalRegion>,
+    pub final_states: BTreeMap<RegionId, FinalRegion>,
     /// Whether the regions converged in time.
     pub settled: Settled,
 }

@@ -30,7 +30,7 @@ impl Client {
 
     /// Lists a register pair and checks that both registers are absent or come from the same batch.
     pub(super) async fn check_pair(&self, region: RegionId) {
-        let prefix = format!("{}pair-", tag(self.dice.below(self.workload.keys)));
+        let prefix = format!("{}pair-", tag(self.rng.below(self.workload.keys)));
         let request = requests::list(PLAIN_NAMESPACE, &prefix);
         let result = self.gateway.call(region, request, self.tick, TIMEOUT).await;
         let CallResult::Responded(response) = result else {

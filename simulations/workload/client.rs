@@ -10,11 +10,11 @@ use super::generator::RequestPlan;
 use super::history::History;
 use super::retries::PendingRequest;
 use super::{Workload, requests, responses};
-use crate::dice::Dice;
 use crate::evidence::{
     Action, ClientId, Condition, Guarantee, Moment, Observed, Operation, OperationId, Outcome, SessionId,
     SuccessResponse,
 };
+use crate::rng::Rng;
 use crate::world::{CallResult, Gateway, time};
 
 /// The namespace with the default policy.
@@ -30,7 +30,7 @@ pub struct Client {
     pub id: ClientId,
     /// Minimum one-way latency of a request.
     pub tick: Duration,
-    pub dice: Dice,
+    pub rng: Rng,
     pub workload: Workload,
     pub regions: Vec<RegionId>,
     pub gateway: Gateway,
@@ -58,7 +58,7 @@ impl Client {
     /// Runs operations until `until`.
     pub async fn run(self, until: Moment) {
         let mut state = ClientState {
-            region: *self.dice.pick(&self.regions),
+            region: *self.rng.pick(&self.regions),
             session: self.history.new_session(),
             home_session: self.history.new_session(),
             home: self.regions[0],
@@ -69,19 +69,19 @@ impl Client {
             token: None,
         };
         while time::now() < until {
-            tokio::time::sleep(self.dice.around(self.workload.think_time)).await;
+            tokio::time::sleep(self.rng.around(self.workload.think_time)).await;
             if time::now() >= until {
                 break;
             }
-            if self.dice.percent(self.workload.roaming_percent) {
-                state.region = *self.dice.pick(&self.regions);
+            if self.rng.percent(self.workload.roaming_percent) {
+                state.region = *self.rng.pick(&self.regions);
                 // A session only carries over to another region with a token.
                 if !self.workload.tokens {
                     state.session = self.history.new_session();
                 }
             }
             self.run_operation(&mut state).await;
-            if self.workload.batches > 0 && self.dice.percent(20) {
+            if self.workload.batches > 0 && self.rng.percent(20) {
                 self.check_pair(state.region).await;
             }
         }
@@ -91,15 +91,15 @@ impl Client {
         let plan = self.draw(state);
         let (level, guarantee) = self.level(&plan);
         let ids = self.record_start(&plan, guarantee, state);
-        let delay = self.tick + self.dice.up_to(self.tick);
-        let timeout = if self.dice.percent(self.workload.disconnect_percent) {
-            self.dice.up_to(Duration::from_millis(60))
+        let delay = self.tick + self.rng.up_to(self.tick);
+        let timeout = if self.rng.percent(self.workload.disconnect_percent) {
+            self.rng.up_to(Duration::from_millis(60))
         } else {
             TIMEOUT
         };
         let is_write = plan.parts.iter().all(|(_, action)| action.is_write());
         let is_keyed =
-            is_write && self.workload.keyed_percent > 0 && self.dice.percent(self.workload.keyed_percent);
+            is_write && self.workload.keyed_percent > 0 && self.rng.percent(self.workload.keyed_percent);
         let pending = PendingRequest {
             key: is_keyed.then(|| format!("operation-{}", ids[0].0)),
             region: state.region,
@@ -146,7 +146,7 @@ impl Client {
 
     fn level(&self, plan: &RequestPlan) -> (Option<&'static str>, Guarantee) {
         let drawn = *self
-            .dice
+            .rng
             .pick(&[None, None, None, Some("local_quorum"), Some("eventual")]);
         let (record, first) = &plan.parts[0];
         let mut actions = plan.parts.iter().map(|(_, action)| action);
@@ -155,11 +155,11 @@ impl Client {
             // If all writes go to the home region, their consistency level does not matter.
             let allows_any_level = self.workload.home_writes && first.is_write();
             let level = match allows_any_level {
-                true => *self.dice.pick(&[Some("strong"), None, Some("eventual")]),
+                true => *self.rng.pick(&[Some("strong"), None, Some("eventual")]),
                 false => Some("strong"),
             };
             (level, Guarantee::Home)
-        } else if !has_condition && self.dice.percent(self.workload.majority_percent) {
+        } else if !has_condition && self.rng.percent(self.workload.majority_percent) {
             (Some("global_quorum"), Guarantee::Majority)
         } else if !first.is_write() && drawn == Some("eventual") && !self.workload.is_single_node {
             (drawn, Guarantee::Node)

@@ -66,7 +66,7 @@ pub(super) fn record(namespace: &str, record_type: RecordType, key: &str) -> Rec
 impl Client {
     pub(super) fn draw(&self, state: &mut ClientState) -> RequestPlan {
         let workload = &self.workload;
-        let mut draw = self.dice.below(workload.total());
+        let mut draw = self.rng.below(workload.total());
         for (weight, kind) in [
             (workload.registers, Kind::Register),
             (workload.conditions, Kind::Condition),
@@ -90,11 +90,11 @@ impl Client {
     }
 
     fn record(&self, kind: Kind) -> RecordId {
-        let number = self.dice.below(self.workload.keys);
+        let number = self.rng.below(self.workload.keys);
         let (record_type, prefix) = kind.records();
         // Let single operations also target some of the records that batches write.
         let is_shared =
-            self.workload.batches > 0 && kind.namespace() == PLAIN_NAMESPACE && self.dice.percent(30);
+            self.workload.batches > 0 && kind.namespace() == PLAIN_NAMESPACE && self.rng.percent(30);
         let key = if is_shared && !matches!(kind, Kind::Register) {
             format!("{}{prefix}", tag(number))
         } else {
@@ -106,10 +106,10 @@ impl Client {
     /// Generates a batch that writes a register pair and, at random, a counter, a set, a map and a
     /// conditional register.
     fn batch(&self, state: &mut ClientState) -> RequestPlan {
-        let tag = tag(self.dice.below(self.workload.keys));
+        let tag = tag(self.rng.below(self.workload.keys));
         let mut parts = Vec::new();
         for kind in [Kind::Condition, Kind::Counter, Kind::Set, Kind::Map] {
-            if self.dice.percent(40) {
+            if self.rng.percent(40) {
                 let (record_type, name) = kind.records();
                 let record = record(PLAIN_NAMESPACE, record_type, &format!("{tag}{name}"));
                 let action = self.action(kind, &record, state);
@@ -120,7 +120,7 @@ impl Client {
         }
         let pair = self.pair(&tag, state);
         // Insert the pair at a random position, keeping its writes adjacent.
-        let index = self.dice.index(parts.len() + 1);
+        let index = self.rng.index(parts.len() + 1);
         parts.splice(index..index, pair);
         RequestPlan {
             parts,
@@ -129,8 +129,8 @@ impl Client {
     }
 
     fn action(&self, kind: Kind, record: &RecordId, state: &mut ClientState) -> Action {
-        let is_read = self.dice.percent(self.workload.reads_percent);
-        let is_delete = !is_read && self.dice.percent(self.workload.deletes_percent);
+        let is_read = self.rng.percent(self.workload.reads_percent);
+        let is_delete = !is_read && self.rng.percent(self.workload.deletes_percent);
         let unique = self.unique_value(state);
         let mut value = unique.clone().into_bytes();
         value.resize(value.len().max(self.workload.value_bytes), b' ');
@@ -167,7 +167,7 @@ impl Client {
             Kind::Counter if is_read => Action::Count,
             Kind::Counter if is_delete => Action::Reset,
             Kind::Counter => Action::Add {
-                delta: self.dice.error(10),
+                delta: self.rng.error(10),
                 condition: match self.is_conditional() {
                     true => self.condition(state.tags.get(&name)),
                     false => Condition::None,
@@ -188,11 +188,11 @@ impl Client {
     /// Decides whether a write to a set or counter is conditional.
     fn is_conditional(&self) -> bool {
         // Do not consume a random number if conditional writes are disabled.
-        self.workload.conditional_percent > 0 && self.dice.percent(self.workload.conditional_percent)
+        self.workload.conditional_percent > 0 && self.rng.percent(self.workload.conditional_percent)
     }
 
     fn condition(&self, tag: Option<&String>) -> Condition {
-        match (self.dice.below(5), tag) {
+        match (self.rng.below(5), tag) {
             (0, _) => Condition::None,
             (1, _) => Condition::Present,
             (2 | 3, Some(tag)) => Condition::Tag(tag.clone()),
@@ -203,15 +203,15 @@ impl Client {
     /// Picks between `from` and `to` member or field names.
     fn parts(&self, prefix: &str, from: u64, to: u64) -> Vec<String> {
         let mut parts: Vec<String> = (0..PARTS).map(|part| format!("{prefix}{part}")).collect();
-        let count = self.dice.between(from, to);
+        let count = self.rng.between(from, to);
         while parts.len() as u64 > count {
-            parts.remove(self.dice.index(parts.len()));
+            parts.remove(self.rng.index(parts.len()));
         }
         parts
     }
 
     fn set_read(&self) -> Action {
-        if self.dice.percent(50) {
+        if self.rng.percent(50) {
             return Action::Members;
         }
         let member = self.parts("e", 1, 1).remove(0);
@@ -225,7 +225,7 @@ impl Client {
         if is_conditional {
             let name = (record.clone(), add.first().cloned());
             condition = self.condition(state.tags.get(&name));
-        } else if !is_delete && self.dice.percent(20) {
+        } else if !is_delete && self.rng.percent(20) {
             remove = self.parts("e", 1, 2);
             remove.retain(|member| !add.contains(member));
         }

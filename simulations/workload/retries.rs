@@ -46,7 +46,7 @@ impl Client {
             if is_decided(&outcomes) {
                 break;
             }
-            tokio::time::sleep(self.dice.up_to(PAUSE_MAX)).await;
+            tokio::time::sleep(self.rng.up_to(PAUSE_MAX)).await;
             outcomes = self.send(pending, TIMEOUT, state).await?;
             may_be_applied |= is_unknown(&outcomes);
             if may_be_applied && is_decided(&outcomes) {
@@ -69,10 +69,10 @@ impl Client {
         outcomes: &[Outcome],
         state: &mut ClientState,
     ) {
-        if pending.key.is_none() || !is_decided(outcomes) || !self.dice.percent(30) {
+        if pending.key.is_none() || !is_decided(outcomes) || !self.rng.percent(30) {
             return;
         }
-        tokio::time::sleep(self.dice.up_to(PAUSE_MAX)).await;
+        tokio::time::sleep(self.rng.up_to(PAUSE_MAX)).await;
         match self.send(pending, TIMEOUT, state).await {
             Ok(replayed) if is_decided(&replayed) && replayed != outcomes => {
                 let detail = format!(

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::dice::Dice;
+use crate::rng::Rng;
 
 /// Client settings and the relative weight of each kind of operation.
 #[derive(Debug, Clone, Default)]
@@ -60,15 +60,15 @@ pub struct Workload {
 impl Workload {
     /// Generates a workload. Newer parameters use a separate random stream so that existing seeds
     /// keep their values.
-    pub fn draw(dice: &Dice, extra_dice: &Dice) -> Self {
+    pub fn draw(rng: &Rng, extra_rng: &Rng) -> Self {
         let mut workload = Self {
-            registers: dice.sometimes(70, 4),
-            conditions: dice.sometimes(40, 4),
-            counters: dice.sometimes(60, 4),
-            sets: dice.sometimes(60, 4),
-            maps: dice.sometimes(50, 4),
-            siblings: dice.sometimes(40, 4),
-            strong: dice.sometimes(40, 4),
+            registers: rng.sometimes(70, 4),
+            conditions: rng.sometimes(40, 4),
+            counters: rng.sometimes(60, 4),
+            sets: rng.sometimes(60, 4),
+            maps: rng.sometimes(50, 4),
+            siblings: rng.sometimes(40, 4),
+            strong: rng.sometimes(40, 4),
             is_single_node: true,
             home_crash_percent: 40,
             equal_values: true,
@@ -77,21 +77,21 @@ impl Workload {
         if workload.total() == 0 {
             workload.registers = 1;
         }
-        workload.clients = u16::try_from(dice.between(1, 16)).unwrap_or(1);
-        workload.keys = *dice.pick(&[1, 2, 5, 20]);
-        workload.think_time = Duration::from_millis(*dice.pick(&[5, 50, 200]));
-        workload.reads_percent = *dice.pick(&[10, 40]);
-        workload.deletes_percent = *dice.pick(&[0, 5, 30]);
-        workload.disconnect_percent = *dice.pick(&[0, 0, 5]);
-        workload.majority_percent = *dice.pick(&[0, 0, 10, 50]);
-        workload.tokens = dice.percent(50);
-        workload.roaming_percent = *dice.pick(&[0, 5, 50]);
-        workload.batches = extra_dice.sometimes(50, 4);
-        workload.keyed_percent = *extra_dice.pick(&[0, 20, 80]);
-        workload.conditional_percent = *extra_dice.pick(&[0, 0, 20, 60]);
-        workload.home_writes = extra_dice.percent(30);
-        workload.handovers = *extra_dice.pick(&[0, 2, 5, 20]);
-        if workload.strong > 0 && workload.handovers > 0 && extra_dice.percent(50) {
+        workload.clients = u16::try_from(rng.between(1, 16)).unwrap_or(1);
+        workload.keys = *rng.pick(&[1, 2, 5, 20]);
+        workload.think_time = Duration::from_millis(*rng.pick(&[5, 50, 200]));
+        workload.reads_percent = *rng.pick(&[10, 40]);
+        workload.deletes_percent = *rng.pick(&[0, 5, 30]);
+        workload.disconnect_percent = *rng.pick(&[0, 0, 5]);
+        workload.majority_percent = *rng.pick(&[0, 0, 10, 50]);
+        workload.tokens = rng.percent(50);
+        workload.roaming_percent = *rng.pick(&[0, 5, 50]);
+        workload.batches = extra_rng.sometimes(50, 4);
+        workload.keyed_percent = *extra_rng.pick(&[0, 20, 80]);
+        workload.conditional_percent = *extra_rng.pick(&[0, 0, 20, 60]);
+        workload.home_writes = extra_rng.percent(30);
+        workload.handovers = *extra_rng.pick(&[0, 2, 5, 20]);
+        if workload.strong > 0 && workload.handovers > 0 && extra_rng.percent(50) {
             // Handovers rarely overlap with a request. To make that more likely, favor home-region
             // operations from roaming clients, since requests that wait for a session token stay in
             // flight the longest.

@@ -40,9 +40,9 @@ use super::gateway::{Incoming, Reply};
 use super::membership::stored_members;
 use super::process::{ExitReason, Machine, ProcessStatus};
 use super::time::{self, ProcessClock};
+use crate::campaigns::upgrades;
 use crate::evidence::Moment;
-use crate::objects::{DirectRequest, DirectResponse};
-use crate::upgrades;
+use crate::feature_workloads::objects::{DirectRequest, DirectResponse};
 
 /// Reply channels of in-flight requests, in arrival order.
 ///

@@ -26,8 +26,8 @@ use super::recorder::Recorder;
 use super::site::Site;
 use super::time;
 use super::traps::{Effect, Trap, WritePoint};
-use crate::dice::Dice;
 use crate::evidence::Moment;
+use crate::rng::Rng;
 
 /// Marker in the keys of injected stray rows.
 const STRAY: &str = "stray-";
@@ -74,7 +74,7 @@ pub struct SimDisk {
     chunks: Arc<ChunkMemory>,
     pub shards: Arc<MemoryShards>,
     state: Mutex<State>,
-    dice: Dice,
+    rng: Rng,
     speed: DiskSpeed,
     pub recorder: Recorder,
 }
@@ -94,14 +94,14 @@ pub enum CrashedWrite {
 
 impl SimDisk {
     /// Creates an empty disk.
-    pub fn new(site: Site, speed: DiskSpeed, dice: Dice, recorder: Recorder) -> Self {
+    pub fn new(site: Site, speed: DiskSpeed, rng: Rng, recorder: Recorder) -> Self {
         Self {
             site,
             memory: MemoryStore::new(),
             chunks: Arc::default(),
             shards: Arc::new(MemoryShards::with_latency(speed.write + speed.sync)),
             state: Mutex::default(),
-            dice,
+            rng,
             speed,
             recorder,
         }
@@ -309,13 +309,13 @@ impl SimDisk {
             let deferred = std::mem::take(&mut state.deferred);
             (state.unsynced.take(), state.landed.take(), deferred)
         };
-        let draw = unsynced.as_ref().map(|_| self.dice.below(3));
+        let draw = unsynced.as_ref().map(|_| self.rng.below(3));
         // The write-ahead log is ordered, so a write survives only if all earlier writes do.
         let keeps_all = landed.is_some() || draw.is_some_and(|draw| draw > 1);
         let surviving = if keeps_all || deferred.is_empty() {
             deferred.len()
         } else {
-            self.dice.index(deferred.len() + 1)
+            self.rng.index(deferred.len() + 1)
         };
         // Log replay recovers a failed write that reached the disk. The memory store counts that
         // write as deferred.
@@ -386,7 +386,7 @@ impl SimDisk {
     /// Simulates the latency of writing and syncing a file.
     pub async fn sync_file(&self) {
         self.wait_while_stalled().await;
-        let time = self.dice.up_to(self.speed.write) + self.dice.up_to(self.speed.sync);
+        let time = self.rng.up_to(self.speed.write) + self.rng.up_to(self.speed.sync);
         tokio::time::sleep(time).await;
     }
 
@@ -399,10 +399,7 @@ impl SimDisk {
             self.stall_until(time::now() + duration);
         }
         self.wait_while_stalled().await;
-        let (write, sync) = (
-            self.dice.up_to(self.speed.write),
-            self.dice.up_to(self.speed.sync),
-        );
+        let (write, sync) = (self.rng.up_to(self.speed.write), self.rng.up_to(self.speed.sync));
         tokio::time::sleep(write).await;
         if durability == Durability::Synced {
             self.state.lock().unsynced = Some(sets.to_vec());
@@ -516,8 +513,8 @@ impl SimCommitter {
                 return std::future::pending().await;
             }
             // Leave a window for a crash between the write and its acknowledgment.
-            if disk.dice.percent(10) {
-                tokio::time::sleep(disk.dice.up_to(disk.speed.sync)).await;
+            if disk.rng.percent(10) {
+                tokio::time::sleep(disk.rng.up_to(disk.speed.sync)).await;
             }
             batch.complete(disk, &result);
         }
@@ -550,8 +547,8 @@ mod tests {
             node: "eu-1".parse().unwrap(),
             is_single_node: true,
         };
-        let dice = Dice::new(seed, "disk");
-        SimDisk::new(site, speed, dice, Recorder::new(Events::Dropped))
+        let rng = Rng::new(seed, "disk");
+        SimDisk::new(site, speed, rng, Recorder::new(Events::Dropped))
     }
 
     fn put(disk: &SimDisk, key: &str, durability: Durability) {

@@ -14,8 +14,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::site::Site;
 use super::time;
-use crate::dice::Dice;
 use crate::evidence::Moment;
+use crate::rng::Rng;
 
 /// Percentage of requests for which the client switches to another node in the region.
 const SWITCH_NODE_PERCENT: u64 = 5;
@@ -53,7 +53,7 @@ pub struct Gateway {
 
 /// A client's preferred nodes.
 struct NodeAffinity {
-    dice: Dice,
+    rng: Rng,
     /// The nodes of each region, in order of preference.
     nodes: BTreeMap<RegionId, Vec<Site>>,
 }
@@ -64,7 +64,7 @@ impl NodeAffinity {
         let Some(nodes) = self.nodes.get_mut(&region) else {
             return Vec::new();
         };
-        if nodes.len() > 1 && self.dice.percent(SWITCH_NODE_PERCENT) {
+        if nodes.len() > 1 && self.rng.percent(SWITCH_NODE_PERCENT) {
             nodes.rotate_left(1);
         }
         let known = nodes.iter().filter(|site| listed.contains(*site));
@@ -93,16 +93,16 @@ pub enum CallResult {
 }
 
 impl Gateway {
-    pub fn new(endpoints: Arc<Mutex<Endpoints>>, dice: Dice, sites: impl Iterator<Item = Site>) -> Self {
+    pub fn new(endpoints: Arc<Mutex<Endpoints>>, rng: Rng, sites: impl Iterator<Item = Site>) -> Self {
         let mut nodes: BTreeMap<RegionId, Vec<Site>> = BTreeMap::new();
         for site in sites {
             nodes.entry(site.region).or_default().push(site);
         }
         for nodes in nodes.values_mut() {
-            let first = dice.index(nodes.len());
+            let first = rng.index(nodes.len());
             nodes.rotate_left(first);
         }
-        let affinity = Arc::new(Mutex::new(NodeAffinity { dice, nodes }));
+        let affinity = Arc::new(Mutex::new(NodeAffinity { rng, nodes }));
         Self { endpoints, affinity }
     }
 

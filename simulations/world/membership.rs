@@ -15,7 +15,7 @@ use super::World;
 use super::disk::SimDisk;
 use super::raft_state::stored_identity;
 use super::site::Site;
-use crate::dice::Dice;
+use crate::rng::Rng;
 
 /// A machine's membership status from the operator's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,8 +113,8 @@ impl World {
     pub fn replace_disk(&mut self, site: Site) {
         assert!(!self.is_up(site), "cannot replace the disk of a running machine");
         self.disks_replaced += 1;
-        let dice = Dice::new(self.seed, &format!("disk {} of {site}", self.disks_replaced));
-        let disk = SimDisk::new(site, self.speed, dice, self.recorder().clone());
+        let rng = Rng::new(self.seed, &format!("disk {} of {site}", self.disks_replaced));
+        let disk = SimDisk::new(site, self.speed, rng, self.recorder().clone());
         let incarnations = self.incarnations(site);
         let node = self.node_mut(site);
         node.lost_incarnations = incarnations;

@@ -43,9 +43,9 @@ use self::process::{ExitReason, Machine, Process, ProcessStatus};
 use self::recorder::{Events, Recorder};
 use self::site::{Site, sites_of};
 use self::time::Anchor;
-use crate::dice::Dice;
 use crate::evidence::Moment;
-use crate::mix::Mix;
+use crate::rng::Rng;
+use crate::runner::params::RunParams;
 
 /// Number of boot IDs reserved per process, one for each configuration that it loads.
 const RELOADS_MAX: u64 = 1_000;
@@ -96,15 +96,15 @@ pub struct World {
 }
 
 impl World {
-    /// Creates the machines for `mix` without booting them.
+    /// Creates the machines for `params` without booting them.
     #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
-    pub fn new(mix: &Mix, paths: &Paths, events: Events) -> Self {
+    pub fn new(params: &RunParams, paths: &Paths, events: Events) -> Self {
         time::set_outside(Moment::default());
-        let (recorder, seed) = (Recorder::new(events), mix.seed);
-        let cluster = Arc::new(mix.cluster(&mix.initial_nodes()));
-        let dice = Dice::new(seed, "network");
-        let fabric = Fabric::new(cluster.cluster, paths, dice, recorder.clone());
-        let machines = Arc::new(mix.machines());
+        let (recorder, seed) = (Recorder::new(events), params.seed);
+        let cluster = Arc::new(params.cluster(&params.initial_nodes()));
+        let rng = Rng::new(seed, "network");
+        let fabric = Fabric::new(cluster.cluster, paths, rng, recorder.clone());
+        let machines = Arc::new(params.machines());
         let sites = sites_of(&machines);
         let is_used = |site: &Site| cluster.node(&site.node).is_ok();
         let is_reconfigurable = !sites.iter().all(is_used);
@@ -112,22 +112,24 @@ impl World {
             listed: sites.iter().copied().filter(is_used).collect(),
             ..Endpoints::default()
         };
-        let regions = machines.region_ids().filter(|_| mix.has_packs);
+        let regions = machines.region_ids().filter(|_| params.has_packs);
         let cold: BTreeMap<_, _> = regions.map(|region| (region, Arc::default())).collect();
         let node = |site: Site| {
-            let dice = Dice::new(seed, &format!("disk of {site}"));
+            let rng = Rng::new(seed, &format!("disk of {site}"));
             let machine = Machine {
                 site,
                 // Only a joining region's configuration lists that region.
                 cluster: Arc::clone(cluster.region(&site.region).map_or(&machines, |_| &cluster)),
-                disk: Arc::new(SimDisk::new(site, mix.disk, dice, recorder.clone())),
-                placement: mix.has_placement.then(|| Arc::new(PlacementDisk::new(site, mix))),
+                disk: Arc::new(SimDisk::new(site, params.disk, rng, recorder.clone())),
+                placement: params
+                    .has_placement
+                    .then(|| Arc::new(PlacementDisk::new(site, params))),
                 cold: cold.get(&site.region).cloned(),
                 clock: Arc::default(),
                 fabric: fabric.clone(),
                 has_torn_tail: false,
-                raft_entries_retained: mix.raft_entries_retained,
-                supported_level: if mix.is_upgrade {
+                raft_entries_retained: params.raft_entries_retained,
+                supported_level: if params.is_upgrade {
                     FeatureLevel::OLDEST
                 } else {
                     FeatureLevel::LATEST
@@ -153,7 +155,7 @@ impl World {
         let clients = process::paused_runtime();
         let clients_anchor = process::anchor_of(&clients);
         Self {
-            tick: mix.tick,
+            tick: params.tick,
             now: Moment::default(),
             nodes,
             clients,
@@ -162,7 +164,7 @@ impl World {
             gateways: Cell::new(0),
             fabric,
             seed,
-            speed: mix.disk,
+            speed: params.disk,
             boots: 0,
             disks_replaced: 0,
             faults: BTreeMap::new(),
@@ -247,8 +249,8 @@ impl World {
     /// Creates a gateway for a client.
     pub fn gateway(&self) -> Gateway {
         let number = self.gateways.replace(self.gateways.get() + 1);
-        let dice = Dice::new(self.seed, &format!("gateway {number}"));
-        Gateway::new(Arc::clone(&self.endpoints), dice, self.nodes.keys().copied())
+        let rng = Rng::new(self.seed, &format!("gateway {number}"));
+        Gateway::new(Arc::clone(&self.endpoints), rng, self.nodes.keys().copied())
     }
 
     /// Spawns a task on the client runtime, outside all regions.
@@ -284,9 +286,9 @@ impl World {
         if self.machine(site).has_torn_tail {
             self.recorder().reached("new incarnation after a torn write");
         }
-        let dice = Dice::new(self.seed, &format!("boot {boot} of {site}"));
+        let rng = Rng::new(self.seed, &format!("boot {boot} of {site}"));
         let node = self.node_mut(site);
-        let process = Process::boot(&mut node.machine, dice);
+        let process = Process::boot(&mut node.machine, rng);
         let requests = process.requests.clone();
         (node.process, node.boot) = (Some(process), Some(boot));
         self.endpoints.lock().open.insert(site, requests);

@@ -22,8 +22,8 @@ use super::recorder::Recorder;
 use super::site::Site;
 use super::time;
 use super::wire::Wire;
-use crate::dice::Dice;
 use crate::evidence::Moment;
+use crate::rng::Rng;
 
 /// Minimum retransmission delay, regardless of path latency.
 const RETRANSMIT_MIN: Duration = Duration::from_millis(30);
@@ -58,10 +58,10 @@ pub struct Path {
 
 impl Path {
     /// Samples the transit time for a message of `bytes` bytes.
-    fn transit_time(&self, bytes: usize, dice: &Dice) -> Duration {
-        let mut time = self.delay + dice.up_to(self.jitter);
+    fn transit_time(&self, bytes: usize, rng: &Rng) -> Duration {
+        let mut time = self.delay + rng.up_to(self.jitter);
         let mut losses = 0;
-        while losses < CONSECUTIVE_LOSSES_MAX && self.loss_permille > 0 && dice.permille(self.loss_permille) {
+        while losses < CONSECUTIVE_LOSSES_MAX && self.loss_permille > 0 && rng.permille(self.loss_permille) {
             time += (self.delay * 2).max(RETRANSMIT_MIN);
             losses += 1;
         }
@@ -101,19 +101,19 @@ struct State {
 pub struct Fabric {
     state: Arc<Mutex<State>>,
     directions: Arc<BTreeMap<(Site, Site), Direction>>,
-    dice: Arc<Dice>,
+    rng: Arc<Rng>,
     pub recorder: Recorder,
     cluster: ClusterName,
 }
 
 impl Fabric {
-    pub fn new(cluster: ClusterName, paths: &Paths, dice: Dice, recorder: Recorder) -> Self {
+    pub fn new(cluster: ClusterName, paths: &Paths, rng: Rng, recorder: Recorder) -> Self {
         let directions = paths.iter();
         let directions = directions.map(|(ends, path)| (*ends, Arc::new(Mutex::new(*path))));
         Self {
             state: Arc::default(),
             directions: Arc::new(directions.collect()),
-            dice: Arc::new(dice),
+            rng: Arc::new(rng),
             recorder,
             cluster,
         }
@@ -156,8 +156,8 @@ impl Fabric {
     /// duplicated.
     pub fn sample_transit(&self, direction: &Direction, bytes: usize) -> (Duration, bool) {
         let path = *direction.lock();
-        let time = path.transit_time(bytes, &self.dice);
-        let is_duplicated = path.duplicate_permille > 0 && self.dice.permille(path.duplicate_permille);
+        let time = path.transit_time(bytes, &self.rng);
+        let is_duplicated = path.duplicate_permille > 0 && self.rng.permille(path.duplicate_permille);
         (time, is_duplicated)
     }
 

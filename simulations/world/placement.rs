@@ -19,8 +19,8 @@ use super::chunks::SimChunks;
 use super::disk::{CrashedWrite, SimCommitter, SimDisk};
 use super::recorder::{Events, Recorder};
 use super::site::Site;
-use crate::dice::Dice;
-use crate::mix::Mix;
+use crate::rng::Rng;
+use crate::runner::params::RunParams;
 
 /// A machine's copy of the placement, which persists across restarts.
 pub struct PlacementDisk {
@@ -31,13 +31,13 @@ pub struct PlacementDisk {
 }
 
 impl PlacementDisk {
-    pub fn new(site: Site, mix: &Mix) -> Self {
-        let dice = Dice::new(mix.seed, &format!("placement disk of {site}"));
+    pub fn new(site: Site, params: &RunParams) -> Self {
+        let rng = Rng::new(params.seed, &format!("placement disk of {site}"));
         // The run's recorder would confuse this engine's partitions with the global partitions.
         let recorder = Recorder::new(Events::Dropped);
         Self {
             site,
-            disk: Arc::new(SimDisk::new(site, mix.disk, dice, recorder)),
+            disk: Arc::new(SimDisk::new(site, params.disk, rng, recorder)),
             copy: Mutex::default(),
             has_torn_tail: AtomicBool::new(false),
         }

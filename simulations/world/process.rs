@@ -19,8 +19,8 @@ use super::network::Fabric;
 use super::placement::PlacementDisk;
 use super::site::Site;
 use super::time::{self, Anchor, SimClock};
-use crate::dice::Dice;
 use crate::evidence::Moment;
+use crate::rng::Rng;
 
 /// Number of tasks polled between timer checks. A small value allows fine-grained crash points.
 const EVENT_INTERVAL: u32 = 7;
@@ -96,7 +96,7 @@ pub struct Process {
 
 impl Process {
     /// Boots a process on a machine.
-    pub fn boot(machine: &mut Machine, dice: Dice) -> Self {
+    pub fn boot(machine: &mut Machine, rng: Rng) -> Self {
         let runtime = paused_runtime();
         let anchor = anchor_of(&runtime);
         let (requests, incoming) = mpsc::unbounded_channel();
@@ -111,7 +111,7 @@ impl Process {
         let boot = Boot {
             machine: machine.clone(),
             booted: anchor.booted,
-            entropy: Arc::new(dice.into_entropy()),
+            entropy: Arc::new(rng.into_entropy()),
             status: Arc::clone(&status),
         };
         let (pending_replies, had_torn_tail) = (

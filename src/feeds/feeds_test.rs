@@ -1,4 +1,4 @@
-//! Change feeds in clusters of real nodes. `simulations/feeds.rs` checks them under random faults.
+//! Change feeds in clusters of real nodes. `simulations/feature_workloads/feeds.rs` checks them under random faults.
 
 use std::time::Duration;
 

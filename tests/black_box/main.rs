@@ -87,4 +87,5 @@ mod wan;
 mod workers;
 
 // The modules that `histories` shares with the simulation import these from the crate root.
-use histories::{dice, evidence, world};
+use atoll_simulation::{evidence, rng};
+use histories::world;

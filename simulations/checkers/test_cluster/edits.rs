@@ -8,17 +8,17 @@ use crate::evidence::{
     Action, Condition, Evidence, FinalRegion, Logged, Observed, Outcome, SuccessResponse, Violation,
 };
 
-use super::super::{Study, check_all};
+use super::super::{Analysis, check_all};
 use super::{record, region};
 
 /// Asserts that all checkers pass, with and without logs.
 pub(crate) fn assert_accepted(evidence: Evidence) {
-    assert_eq!(check_all(&Study::new(&evidence)), []);
-    assert_eq!(check_all(&Study::new(&super::without_logs(evidence))), []);
+    assert_eq!(check_all(&Analysis::new(&evidence)), []);
+    assert_eq!(check_all(&Analysis::new(&super::without_logs(evidence))), []);
 }
 
 fn found_by(evidence: &Evidence, checker: &str) -> Vec<Violation> {
-    let mut violations = check_all(&Study::new(evidence));
+    let mut violations = check_all(&Analysis::new(evidence));
     violations.retain(|violation| violation.checker == checker);
     violations
 }
@@ -93,12 +93,12 @@ pub(crate) fn set_observed(evidence: &mut Evidence, id: usize, observed: &Observ
 
 /// Returns the final state of the named region.
 pub(crate) fn final_region_mut<'a>(evidence: &'a mut Evidence, name: &str) -> &'a mut FinalRegion {
-    evidence.finals.get_mut(&region(name)).unwrap()
+    evidence.final_states.get_mut(&region(name)).unwrap()
 }
 
 /// Sets the result of a record's final read in every region.
 pub(crate) fn set_final_read(evidence: &mut Evidence, name: &str, observed: &Observed) {
-    for final_region in evidence.finals.values_mut() {
+    for final_region in evidence.final_states.values_mut() {
         final_region.reads.insert(record(name), observed.clone());
     }
 }

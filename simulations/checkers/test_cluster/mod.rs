@@ -251,7 +251,7 @@ impl Cluster {
             self.advertise(region);
             let final_region = self.final_region(region);
             let name = self.regions[region].replica.region;
-            self.evidence.finals.insert(name, final_region);
+            self.evidence.final_states.insert(name, final_region);
         }
         self.evidence.settled = Settled::After(Duration::from_secs(1));
         self.evidence
@@ -364,7 +364,7 @@ impl Cluster {
 pub(crate) fn without_logs(mut evidence: Evidence) -> Evidence {
     evidence.logged.clear();
     evidence.advertised.clear();
-    for final_region in evidence.finals.values_mut() {
+    for final_region in evidence.final_states.values_mut() {
         final_region.rows.clear();
         final_region.names.clear();
         final_region.vectors.clear();

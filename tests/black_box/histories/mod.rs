@@ -2,19 +2,13 @@
 //! regions are killed, suspended and partitioned.
 //!
 //! The clients, evidence types and checkers are shared with the simulation, and only the
-//! environment differs. The gate runs their unit tests only in the `simulate` binary.
+//! environment differs. The clients are included by path, so that they compile against this
+//! module's [`world`] instead of the simulated one.
 #![allow(
     unreachable_pub,
     reason = "a test binary exports nothing, so `pub` only marks items used by other modules"
 )]
 
-#[path = "../../../simulations/checkers/mod.rs"]
-mod checkers;
-#[path = "../../../simulations/dice.rs"]
-#[allow(dead_code, reason = "some methods are only used by the simulated network")]
-pub(crate) mod dice;
-#[path = "../../../simulations/evidence/mod.rs"]
-pub(crate) mod evidence;
 #[path = "../../../simulations/workload/mod.rs"]
 #[allow(
     dead_code,
@@ -31,6 +25,9 @@ use atoll::model::ids::{Key, RegionId, SubKey};
 use atoll::model::record::{RecordId, RecordType};
 use atoll::model::rows::LossReason;
 use atoll::wire::values::ConflictLogEntry;
+use atoll_simulation::checkers;
+use atoll_simulation::evidence::{self, ClientId, Evidence, FinalRegion, Outcome, Settled};
+use atoll_simulation::rng::Rng;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -39,8 +36,6 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 
 use crate::harness::{Cluster, Region};
-use dice::Dice;
-use evidence::{ClientId, Evidence, FinalRegion, Outcome, Settled};
 use workload::{
     Client, HOME_NAMESPACE, History, SIBLINGS_NAMESPACE, Workload, configure, read_all, read_at_home,
 };
@@ -131,7 +126,7 @@ impl HistoryTest {
             let client = Client {
                 id: ClientId(number),
                 tick: NO_DELAY,
-                dice: Dice::new(seed, &format!("client {number}")),
+                rng: Rng::new(seed, &format!("client {number}")),
                 workload: workload.clone(),
                 regions: test.regions(),
                 gateway: test.gateway.clone(),
@@ -159,11 +154,11 @@ impl HistoryTest {
         // those links are up, since a third region can relay changes.
         self.cluster.linked().await;
         let records: Vec<RecordId> = self.history.records().into_iter().collect();
-        let mut finals = BTreeMap::new();
+        let mut final_states = BTreeMap::new();
         for region in self.cluster.regions() {
             let id = region.id.parse().unwrap();
             let reads = read_all(self.gateway.clone(), id, records.clone(), NO_DELAY).await;
-            finals.insert(id, final_region(region, reads.unwrap()).await);
+            final_states.insert(id, final_region(region, reads.unwrap()).await);
             let at_home = self
                 .gateway
                 .call(id, read_at_home(), NO_DELAY, FREEZE_DURATION)
@@ -178,7 +173,7 @@ impl HistoryTest {
         self.cluster.converged().await;
         let evidence = Evidence {
             operations: self.history.operations(),
-            finals,
+            final_states,
             settled,
             ..Evidence::default()
         };
@@ -192,7 +187,7 @@ impl HistoryTest {
             done > 100,
             "only {done} operations succeeded, too few for a meaningful test"
         );
-        let mut violations = checkers::check_all(&checkers::Study::new(&evidence));
+        let mut violations = checkers::check_all(&checkers::Analysis::new(&evidence));
         violations.extend(self.recorder.violations());
         assert!(violations.is_empty(), "{violations:#?}");
         self.cluster.stop_and_verify().await;
@@ -250,13 +245,13 @@ fn parse_conflict(entry: &Value) -> Option<ConflictLogEntry> {
 #[tokio::test(flavor = "multi_thread")]
 async fn history_is_consistent_with_repeated_kills() {
     let test = HistoryTest::start(1).await;
-    let dice = Dice::new(1, "kills");
+    let rng = Rng::new(1, "kills");
     // Kill and restart random regions at short, random intervals.
     for _ in 0..10 {
-        tokio::time::sleep(dice.up_to(Duration::from_millis(1500))).await;
-        let region = &test.cluster.regions()[dice.index(3)];
+        tokio::time::sleep(rng.up_to(Duration::from_millis(1500))).await;
+        let region = &test.cluster.regions()[rng.index(3)];
         region.kill();
-        tokio::time::sleep(dice.up_to(Duration::from_millis(300))).await;
+        tokio::time::sleep(rng.up_to(Duration::from_millis(300))).await;
         region.start().await;
     }
     test.check().await;

@@ -20,7 +20,7 @@ pub mod time {
     use std::sync::LazyLock;
     use std::time::Instant;
 
-    use crate::evidence::Moment;
+    use atoll_simulation::evidence::Moment;
 
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
@@ -36,7 +36,7 @@ pub mod recorder {
 
     use parking_lot::Mutex;
 
-    use crate::evidence::Violation;
+    use atoll_simulation::evidence::Violation;
 
     /// A list of violations, shared between clones.
     #[derive(Clone, Default)]

@@ -8,8 +8,8 @@ use tokio::time::{sleep, timeout};
 use super::Run;
 use super::history::{Condition, Operation, Outcome, TimedOperation, Value};
 use super::workload::{Key, Kind, Workload};
-use crate::dice::Dice;
 use crate::harness::{HttpResponse, Region, check, wait_until};
+use atoll_simulation::rng::Rng;
 
 /// The interval between bursts grows with the cluster, which keeps the request rate constant.
 const BURST_INTERVAL_PER_NODE_MICROS: usize = 250_000;
@@ -38,7 +38,7 @@ pub(super) struct Client<'a> {
     pub(super) run: &'a Run,
     pub(super) workload: &'a Workload,
     pub(super) node: &'a Region,
-    pub(super) dice: Dice,
+    pub(super) rng: Rng,
     /// Start time of the latest burst in which a write and a read both had a definite result.
     pub(super) last_success: Cell<i64>,
 }
@@ -48,14 +48,14 @@ impl Client<'_> {
     /// time, so requests race even at a rate that a small machine can sustain.
     pub(super) async fn send_bursts(&self) {
         let interval = BURST_INTERVAL_PER_NODE_MICROS * self.run.cluster.nodes().len();
-        let phase = Dice::new(self.run.seed, self.workload.name).index(interval);
+        let phase = Rng::new(self.run.seed, self.workload.name).index(interval);
         while !self.run.is_stopped.get() {
             let time = self.run.now() as usize + phase;
             sleep(Duration::from_micros((interval - time % interval) as u64)).await;
-            sleep(self.dice.up_to(Duration::from_millis(50))).await;
+            sleep(self.rng.up_to(Duration::from_millis(50))).await;
             let key = self.workload.key(time / interval);
             let start = self.run.now();
-            if !self.run.is_recovering.get() && self.dice.percent(30) {
+            if !self.run.is_recovering.get() && self.rng.percent(30) {
                 self.read(&key, None).await;
             } else if self.write_then_read(&key, &self.random_write(&key)).await {
                 self.last_success.set(start);
@@ -76,8 +76,8 @@ impl Client<'_> {
     fn random_write(&self, key: &Key) -> Write {
         let id = self.run.next_write_id();
         let last_seen = key.last_seen.borrow().clone();
-        let is_delete = last_seen.is_some() && self.dice.percent(15);
-        let is_conditional = self.workload.kind == Kind::DefaultBucket || self.dice.percent(75);
+        let is_delete = last_seen.is_some() && self.rng.percent(15);
+        let is_conditional = self.workload.kind == Kind::DefaultBucket || self.rng.percent(75);
         let (condition, header) = match last_seen {
             _ if !is_conditional => (Condition::Always, None),
             None => (Condition::Equals(None), Some(("if-none-match", "*".to_owned()))),
@@ -133,7 +133,7 @@ impl Client<'_> {
                 Err(Failure::UnknownEffect) => failure = Failure::UnknownEffect,
                 Err(Failure::NoEffect) => {}
             }
-            node = self.dice.pick(self.run.cluster.nodes()).as_ref();
+            node = self.rng.pick(self.run.cluster.nodes()).as_ref();
         }
         Err(failure)
     }
@@ -198,7 +198,7 @@ impl Client<'_> {
         let timeout_ms = if self.run.is_recovering.get() {
             DEFAULT_TIMEOUT_MS
         } else {
-            *self.dice.pick(&TIMEOUTS_MS)
+            *self.rng.pick(&TIMEOUTS_MS)
         };
         let timeout_text = timeout_ms.to_string();
         let mut headers: Vec<_> = headers

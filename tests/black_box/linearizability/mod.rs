@@ -20,8 +20,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use strum::VariantArray as _;
 
-use crate::dice::Dice;
 use crate::harness::{Cluster, check, command_output, wait_until};
+use atoll_simulation::rng::Rng;
 use client::Client;
 use history::{Outcome, Verdict};
 use nemesis::{Fault, Nemesis, shuffled};
@@ -119,12 +119,12 @@ impl Run {
                 _ => self.cluster.nodes(),
             };
             for node in nodes.iter().cycle().take(self.cluster.nodes().len()) {
-                let dice = Dice::new(self.seed, &format!("client {}", clients.len()));
+                let rng = Rng::new(self.seed, &format!("client {}", clients.len()));
                 clients.push(Client {
                     run: self,
                     workload,
                     node,
-                    dice,
+                    rng,
                     last_success: Cell::new(0),
                 });
             }
@@ -134,10 +134,10 @@ impl Run {
 
     /// Injects every kind of fault once per pass, in random order.
     async fn inject_faults(&self, clients: &[Client<'_>]) {
-        let dice = Dice::new(self.seed, "faults");
+        let rng = Rng::new(self.seed, "faults");
         self.wait_for_progress(clients).await;
         for pass in 0..number_from_env("ATOLL_TEST_PASSES").unwrap_or(3) {
-            for fault in shuffled(&dice, Fault::VARIANTS) {
+            for fault in shuffled(&rng, Fault::VARIANTS) {
                 self.inject_until_effective(fault, pass, clients).await;
             }
         }
@@ -147,11 +147,11 @@ impl Run {
     async fn inject_until_effective(&self, fault: Fault, pass: u64, clients: &[Client<'_>]) {
         for attempt in 0..ROUNDS_PER_FAULT_MAX {
             let round = format!("{pass} {fault:?} {attempt}");
-            let dice = Dice::new(self.seed, &round);
+            let rng = Rng::new(self.seed, &round);
             let mut faults = vec![fault];
-            for extra in [*dice.pick(Fault::VARIANTS), Fault::HomeMove] {
+            for extra in [*rng.pick(Fault::VARIANTS), Fault::HomeMove] {
                 let is_compatible = faults.iter().all(|chosen| chosen.can_overlap(extra));
-                if attempt == 0 && is_compatible && dice.percent(60) {
+                if attempt == 0 && is_compatible && rng.percent(60) {
                     faults.push(extra);
                 }
             }

@@ -11,8 +11,8 @@ use tokio::time::{sleep, timeout};
 
 use super::Run;
 use super::workload::Workload;
-use crate::dice::Dice;
 use crate::harness::{DEADLINE, FaultCounter, Region};
+use atoll_simulation::rng::Rng;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub(super) enum Fault {
@@ -59,29 +59,29 @@ impl Fault {
 pub(super) struct Nemesis<'a> {
     run: &'a Run,
     fault: Fault,
-    dice: Dice,
+    rng: Rng,
     victims: Vec<Arc<Region>>,
     duration: Duration,
 }
 
 impl<'a> Nemesis<'a> {
     pub(super) fn new(run: &'a Run, fault: Fault, round: &str) -> Self {
-        let dice = Dice::new(run.seed, &format!("{fault:?} in round {round}"));
+        let rng = Rng::new(run.seed, &format!("{fault:?} in round {round}"));
         let nodes = run.cluster.nodes();
-        let region = run.cluster.nodes_of(dice.pick(nodes).id);
+        let region = run.cluster.nodes_of(rng.pick(nodes).id);
         let victims = match fault {
             Fault::Blackout | Fault::LossyLinks | Fault::HomeMove => nodes.to_vec(),
-            Fault::QuorumSwap if region.len() == 1 => shuffled(&dice, nodes),
-            Fault::QuorumSwap => shuffled(&dice, region),
-            _ if dice.percent(25) => region.to_vec(),
-            _ => shuffled(&dice, nodes)[..=dice.index(nodes.len().div_ceil(2))].to_vec(),
+            Fault::QuorumSwap if region.len() == 1 => shuffled(&rng, nodes),
+            Fault::QuorumSwap => shuffled(&rng, region),
+            _ if rng.percent(25) => region.to_vec(),
+            _ => shuffled(&rng, nodes)[..=rng.index(nodes.len().div_ceil(2))].to_vec(),
         };
         // The range starts above the leader lease and extends beyond the idle timeout of links.
-        let duration = Duration::from_millis(dice.between(1500, 12_000));
+        let duration = Duration::from_millis(rng.between(1500, 12_000));
         Self {
             run,
             fault,
-            dice,
+            rng,
             victims,
             duration,
         }
@@ -90,7 +90,7 @@ impl<'a> Nemesis<'a> {
     /// Injects and repairs the fault. Returns its measured effect.
     pub(super) async fn inject(self) -> u64 {
         let fault = self.fault;
-        sleep(self.dice.up_to(Duration::from_secs(2))).await;
+        sleep(self.rng.up_to(Duration::from_secs(2))).await;
         let names: Vec<_> = self.victims.iter().map(|node| node.node()).collect();
         self.run.announce(&format!("{fault:?} starts on {names:?}"));
         let effect = match fault {
@@ -128,7 +128,7 @@ impl<'a> Nemesis<'a> {
     /// Restarts the victims at different times.
     async fn restart(&self) {
         let starts = self.victims.iter().map(|node| async move {
-            sleep(self.dice.up_to(self.duration)).await;
+            sleep(self.rng.up_to(self.duration)).await;
             node.start().await;
         });
         join_all(starts).await;
@@ -161,7 +161,7 @@ impl<'a> Nemesis<'a> {
         for node in nodes {
             node.faults().set_sync_delay(DEADLINE);
         }
-        sleep(Duration::from_millis(self.dice.between(300, 1500))).await;
+        sleep(Duration::from_millis(self.rng.between(300, 1500))).await;
         for node in nodes {
             node.signal(Signal::KILL);
         }
@@ -169,7 +169,7 @@ impl<'a> Nemesis<'a> {
         for node in nodes {
             node.wait_for_exit().await;
             node.faults().set_sync_delay(Duration::ZERO);
-            lost += node.lose_unsynced_writes(self.dice.sometimes(50, 90));
+            lost += node.lose_unsynced_writes(self.rng.sometimes(50, 90));
         }
         lost
     }
@@ -199,7 +199,7 @@ impl<'a> Nemesis<'a> {
                 for receiver in &self.victims {
                     sender
                         .faults()
-                        .set_loss(receiver, *self.dice.pick(&[0, 0, 5, 30, 100]));
+                        .set_loss(receiver, *self.rng.pick(&[0, 0, 5, 30, 100]));
                 }
             }
         }
@@ -210,7 +210,7 @@ impl<'a> Nemesis<'a> {
 
     async fn shift_clocks(&self) -> u64 {
         for node in &self.victims {
-            let seconds = *self.dice.pick(&[-3600, -60, -2, 2, 60, 3600]);
+            let seconds = *self.rng.pick(&[-3600, -60, -2, 2, 60, 3600]);
             self.run
                 .announce(&format!("the clock of {} jumps by {seconds} s", node.node()));
             node.faults().set_clock_offset(seconds);
@@ -224,7 +224,7 @@ impl<'a> Nemesis<'a> {
 
     async fn slow_disks(&self) -> u64 {
         for node in &self.victims {
-            let delay_ms = *self.dice.pick(&[100, 700, 6000]);
+            let delay_ms = *self.rng.pick(&[100, 700, 6000]);
             node.faults().set_sync_delay(Duration::from_millis(delay_ms));
         }
         let delayed = self.measure(FaultCounter::DelayedSyncs).await;
@@ -249,8 +249,8 @@ impl<'a> Nemesis<'a> {
         let deadline = Instant::now() + self.duration;
         let mut homes = Vec::new();
         while Instant::now() < deadline {
-            let node = self.dice.pick(&self.victims);
-            let home = self.dice.pick(&self.victims).id;
+            let node = self.rng.pick(&self.victims);
+            let home = self.rng.pick(&self.victims).id;
             let body = json!({"home_region": home}).to_string().into_bytes();
             let start = self.run.now();
             let result = node
@@ -264,14 +264,14 @@ impl<'a> Nemesis<'a> {
             if matches!(result, Ok((200, _))) {
                 homes.push(home);
             }
-            sleep(self.dice.up_to(Duration::from_secs(2))).await;
+            sleep(self.rng.up_to(Duration::from_secs(2))).await;
         }
         homes.windows(2).map(|pair| u64::from(pair[0] != pair[1])).sum()
     }
 }
 
-pub(super) fn shuffled<T: Clone>(dice: &Dice, items: &[T]) -> Vec<T> {
+pub(super) fn shuffled<T: Clone>(rng: &Rng, items: &[T]) -> Vec<T> {
     let mut items = items.to_vec();
-    items.sort_by_cached_key(|_| dice.below(u64::MAX));
+    items.sort_by_cached_key(|_| rng.below(u64::MAX));
     items
 }

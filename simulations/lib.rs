@@ -1,0 +1,190 @@
+//! Deterministic simulation of whole clusters, with simulated clocks, networks and disks and a set
+//! of invariant checkers. [`main`] implements the `simulate` binary.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `runner` | Generates run parameters from seeds, executes the runs and reports the results |
+//! | `campaigns` | Runs that target one feature or procedure |
+//! | `world` | The driver, and the simulated processes, network, disks and clocks |
+//! | `workload` | Clients whose operations are recorded in the history |
+//! | `feature_workloads` | Clients that check their own results |
+//! | `faults` | Fault injection and disruptive operator actions |
+//! | `monitors` | Checks that inspect nodes and disks directly |
+//! | [`evidence`] | The data that a run records |
+//! | [`checkers`] | Invariant checkers, which are pure functions of the evidence |
+//! | [`rng`] | Seeded random number streams |
+//!
+//! The black-box tests use the public modules to check the histories of real processes.
+
+#![allow(
+    unreachable_pub,
+    reason = "in private modules, `pub` marks the items that other modules may use"
+)]
+
+mod campaigns;
+pub mod checkers;
+pub mod evidence;
+mod faults;
+mod feature_workloads;
+mod monitors;
+pub mod rng;
+mod runner;
+mod workload;
+mod world;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Parser;
+
+use crate::campaigns::{handoffs, hubs};
+use crate::runner::campaign::{self, Campaign};
+use crate::runner::{corpus, scenarios};
+
+/// Runs whole clusters on simulated clocks, networks and disks, and checks their invariants.
+#[derive(Debug, Parser)]
+#[command(name = "simulate")]
+struct Arguments {
+    /// Replay one seed, and print its last events if it fails.
+    #[arg(long, conflicts_with_all = ["seeds", "minutes"])]
+    seed: Option<u64>,
+    /// Number of seeds to run.
+    #[arg(long, default_value_t = 100)]
+    seeds: u64,
+    /// First seed to run.
+    #[arg(long, default_value_t = 1)]
+    first: u64,
+    /// Number of nodes per region.
+    #[arg(long, default_value_t = 1, conflicts_with_all = ["mutations", "scenarios"], value_parser = clap::value_parser!(u64).range(1..=5))]
+    nodes: u64,
+    /// Restore disks from snapshots, in regions of one, three and five nodes.
+    #[arg(long, conflicts_with_all = ["nodes", "mutations", "scenarios", "bug"])]
+    rollbacks: bool,
+    /// Grow a region, and inject faults into the splits and snapshots of its Raft groups.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "mutations", "scenarios", "bug"])]
+    splits: bool,
+    /// Destroy the majority of a Raft group, and recover the region.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "mutations", "scenarios", "scenario", "bug"])]
+    lost_quorums: bool,
+    /// Add regions to a running cluster.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "mutations", "scenarios", "scenario", "bug"])]
+    regions: bool,
+    /// Decommission or evict a region.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "mutations", "scenarios", "scenario", "bug"])]
+    departures: bool,
+    /// Sell tickets from a bounded counter.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "mutations", "scenarios", "scenario", "bug"])]
+    tickets: bool,
+    /// Lock and delete object versions.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "mutations", "scenarios", "scenario", "bug"])]
+    locks: bool,
+    /// Erasure-code, repair and tier object data.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "mutations", "scenarios", "scenario", "bug"])]
+    packs: bool,
+    /// Upgrade and downgrade nodes, and finalize the upgrade.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "packs", "mutations", "scenarios", "scenario", "bug"])]
+    upgrades: bool,
+    /// Replace all nodes in turn, or restore a majority from snapshots, in a region with objects.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "packs", "upgrades", "mutations", "scenarios", "scenario", "bug"])]
+    procedures: bool,
+    /// Pass objects between regions through conditional writes, with hubs and placements.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "splits", "regions", "departures", "tickets", "locks", "packs", "upgrades", "procedures", "mutations", "scenarios", "scenario", "bug"])]
+    handoffs: bool,
+    /// Print the traffic and lag of mesh and hub topologies with up to 30 regions.
+    #[arg(long, exclusive = true)]
+    topologies: bool,
+    /// Count the sequential WAN round trips of bulk deletes and conditional writes.
+    #[arg(long, conflicts_with_all = ["seed", "scenario"])]
+    round_trips: bool,
+    /// Check that a new object is found after a restart or a process pause.
+    #[arg(long, conflicts_with_all = ["seed", "scenario", "round_trips"])]
+    lookups: bool,
+    /// Check that a region with a backlog sends at the rate of its bandwidth cap.
+    #[arg(long, conflicts_with_all = ["seed", "scenario", "round_trips", "lookups"])]
+    caps: bool,
+    /// Run each seed twice to check determinism.
+    #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations", "scenarios"])]
+    twice: bool,
+    /// Run for this many minutes, starting from a time-based seed.
+    #[arg(long, conflicts_with = "seeds")]
+    minutes: Option<u64>,
+    /// Check that every known bug in the mutation corpus is detected.
+    #[arg(long, conflicts_with_all = ["seed", "minutes"])]
+    mutations: bool,
+    /// Run the predefined scenarios, such as a day-long partition, that random seeds do not
+    /// generate.
+    #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations"])]
+    scenarios: bool,
+    /// Run one predefined scenario. With --seed: keep its parameters but use that seed.
+    #[arg(long, conflicts_with_all = ["seeds", "nodes", "rollbacks", "splits", "twice", "minutes", "mutations", "scenarios", "bug"], value_name = "NAME")]
+    scenario: Option<String>,
+    /// Search for a seed that detects this mutation, or enable it for the run given by --seed.
+    #[arg(long, conflicts_with_all = ["seeds", "minutes", "twice", "scenarios"], value_name = "NAME")]
+    bug: Option<String>,
+    /// With --seed: write all events to this file.
+    #[arg(long, requires = "seed", value_name = "FILE")]
+    trace: Option<PathBuf>,
+    /// With --seed: also print node logs.
+    #[arg(long, requires = "seed", num_args = 0..=1, default_missing_value = "info", value_name = "LEVEL")]
+    logs: Option<tracing::Level>,
+}
+
+/// Runs the simulations that the command line selects. Returns a failure code if any check fails.
+pub fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    let bug = match arguments.bug.as_deref().map(corpus::mutation_by_name) {
+        Some(None) => {
+            eprintln!("unknown mutation; run `simulate --mutations` to list the names");
+            return ExitCode::FAILURE;
+        }
+        Some(found) => found,
+        None => None,
+    };
+    let nodes = arguments.nodes;
+    let campaign = match arguments.rollbacks {
+        true => Campaign::Rollbacks,
+        false if arguments.lost_quorums => Campaign::LostQuorums,
+        false if arguments.splits => Campaign::Splits,
+        false if arguments.regions => Campaign::Regions,
+        false if arguments.handoffs => Campaign::Handoffs,
+        false if arguments.locks => Campaign::Locks,
+        false if arguments.packs => Campaign::Packs,
+        false if arguments.procedures => Campaign::Procedures,
+        false if arguments.upgrades => Campaign::Upgrades,
+        false if arguments.tickets => Campaign::Tickets,
+        false if arguments.departures => Campaign::Departures,
+        false => Campaign::Faults { nodes },
+    };
+    let passed = match arguments.seed {
+        seed if arguments.scenario.is_some() => {
+            let name = arguments.scenario.unwrap_or_default();
+            scenarios::run_one(&name, seed, arguments.logs, arguments.trace.as_deref())
+        }
+        Some(seed) => {
+            let params = bug.map_or_else(|| campaign.params(seed), |bug| corpus::params(seed, nodes, bug));
+            campaign::replay_seed(&params, bug, arguments.logs, arguments.trace.as_deref())
+        }
+        None if arguments.topologies => hubs::traffic::compare(),
+        None if arguments.round_trips => handoffs::round_trips::check(nodes),
+        None if arguments.caps => handoffs::caps::check(nodes),
+        None if arguments.lookups => {
+            handoffs::lookups::check(arguments.first..arguments.first + arguments.seeds, nodes)
+        }
+        None if arguments.twice => campaign::check_determinism(arguments.first, campaign, arguments.seeds),
+        None if arguments.mutations || bug.is_some() => corpus::check(bug, nodes),
+        None if arguments.scenarios => scenarios::run_all(),
+        None => match arguments.minutes {
+            Some(minutes) => campaign::for_minutes(campaign, minutes),
+            None => {
+                let end = arguments.first + arguments.seeds;
+                campaign::seeds(arguments.first..end, campaign, Duration::MAX)
+            }
+        },
+    };
+    if passed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
+}

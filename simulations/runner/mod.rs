@@ -1,0 +1,8 @@
+//! Generates the parameters of runs, executes them and reports the results.
+
+pub mod campaign;
+pub mod corpus;
+pub mod final_states;
+pub mod params;
+pub mod run;
+pub mod scenarios;

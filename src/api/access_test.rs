@@ -16,6 +16,7 @@ use crate::coordinator::response::Response;
 use crate::model::access::{AccessKeyId, Principal, Role};
 use crate::model::change::{ConflictPolicy, Content, Delta, Replaces};
 use crate::model::errors::RegionError;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::request::{Action, Query, Request};
 use crate::model::rows::Row;
@@ -25,7 +26,6 @@ use crate::node::kit::{ports_on, surface};
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
 use crate::storage::MemoryStore;
 use crate::storage::partition::StoredRows;
-use crate::topology::peer_node::PeerNode;
 use crate::wire::access_key;
 use crate::wire::requests::{PeerRequest, decode_response};
 

@@ -450,9 +450,9 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
+    use crate::model::hubs::routes::PeerNode;
     use crate::peers::kit_test::MemoryConnection;
     use crate::peers::streams::priority;
-    use crate::topology::peer_node::PeerNode;
     use crate::wire::messages::Message;
 
     #[test]

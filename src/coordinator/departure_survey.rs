@@ -17,6 +17,7 @@ use crate::coordinator::departures::Obstacles;
 use crate::coordinator::writer::Writer;
 use crate::model::change::EncodedCommit;
 use crate::model::errors::RegionError;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::object::ChunkId;
@@ -32,7 +33,6 @@ use crate::storage::partition::{ReadError, commits_from};
 use crate::storage::{Database, NodeChunks};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
-use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::requests::{ChunkRequest, DepartureRequest, PeerRequest, decode_response, encode_response};
 

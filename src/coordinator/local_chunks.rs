@@ -13,6 +13,7 @@ use crate::admission::Admissions;
 use crate::catalog::quotas::Quotas;
 use crate::model::chunk::Chunk;
 use crate::model::errors::RegionError;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::ChunkId;
@@ -28,7 +29,6 @@ use crate::telemetry::violations::{Violation, Violations};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
-use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::requests::{ChunkRequest, encode_response};
 

@@ -15,9 +15,9 @@ use crate::coordinator::chunk_reads::ChunkReads;
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
 use crate::model::chunk::Chunk;
 use crate::model::errors::RegionError;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::limits;
 use crate::model::object::ChunkId;
-use crate::topology::peer_node::PeerNode;
 
 /// Maximum number of chunks in flight per write. Covers four round trips of 100 ms at 300 Mbit/s.
 const CHUNKS_IN_FLIGHT: usize = 16;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use crate::coordinator::response::{decode_call_response, no_response_error};
 use crate::model::errors::RegionError;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{NameError, NodeId, RegionId};
 use crate::peers::{PeerConnections, query};
 use crate::ports::clock::{Clock as _, ClusterClock};
@@ -16,7 +17,6 @@ use crate::ports::link::Connection;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::node_table::NodeTable;
-use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::relay::RelayOutcome;
 use crate::wire::requests::PeerRequest;

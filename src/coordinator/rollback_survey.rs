@@ -15,6 +15,7 @@ use crate::coordinator::global_quorum::query_region_vectors;
 use crate::coordinator::writer::Writer;
 use crate::model::errors::RegionError;
 use crate::model::feature_level::FeatureLevel;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{Incarnation, NodeId, PartitionId};
 use crate::model::vector::{Dot, VersionVector};
 use crate::peers::query;
@@ -22,7 +23,6 @@ use crate::region::RaftHandles;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
-use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::requests::{PeerRequest, decode_response};
 

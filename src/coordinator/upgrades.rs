@@ -14,13 +14,13 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::coordinator::membership::Membership;
 use crate::model::errors::RegionError;
 use crate::model::feature_level::{FeatureLevel, LevelState};
+use crate::model::hubs::routes::PeerNode;
 use crate::model::mutation::{self, Mutation};
 use crate::peers::levels;
 use crate::ports::error_chain;
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use crate::topology::feature_levels::{FeatureLevels, LevelError, Release};
 use crate::topology::identity::NodeIdentity;
-use crate::topology::peer_node::PeerNode;
 use crate::topology::region_table::RegionTable;
 use crate::topology::signal::Subscription;
 

@@ -36,6 +36,20 @@ impl RaftNodeId {
     }
 }
 
+/// openraft's test suite identifies nodes by number and expects 0 to be the default ID.
+#[cfg(any(test, feature = "testing"))]
+impl From<u64> for RaftNodeId {
+    fn from(number: u64) -> Self {
+        match number {
+            0 => Self::default(),
+            _ => Self::new(
+                format!("n{number}").parse().expect("valid node name"),
+                Incarnation(1),
+            ),
+        }
+    }
+}
+
 impl From<MemberId> for RaftNodeId {
     fn from(member: MemberId) -> Self {
         Self(Some(member))

@@ -1,5 +1,6 @@
 //! Tests clusters whose regions connect through hubs.
 
+use crate::model::hubs::routes::PeerNode;
 use crate::model::region_list::MemberState;
 use crate::model::request::Precondition;
 use crate::model::session::Consistency;
@@ -7,7 +8,6 @@ use crate::node::test_cluster::objects::{content, version_of};
 use crate::node::test_cluster::{ClusterNode, TestCluster, check, until, wait_until};
 use crate::peers::streams::open;
 use crate::ports::link_conformance::{target, within};
-use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::Message;
 
 const KEY: &str = "/v1/data/shop/registers/k";

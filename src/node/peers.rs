@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::config::{ClusterConfig, NodeConfig, RegionConfig};
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::RegionId;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::pauses::{LinkPause, LinkPauses};
@@ -17,7 +18,6 @@ use crate::ports::store::{Durability, Family, Store, WriteSet, commit};
 use crate::storage::partition::{ReadError, is_synced};
 use crate::storage::{self, Identity};
 use crate::topology::feature_levels::FeatureLevels;
-use crate::topology::peer_node::PeerNode;
 use crate::topology::region_table::{RegionTable, RegionTableParts};
 use crate::wire::keys::meta;
 use crate::wire::pauses::decode_pause;

@@ -298,8 +298,8 @@ impl ChunkPuller {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::hubs::routes::PeerNode;
     use crate::peers::kit_test::MemoryConnection;
-    use crate::topology::peer_node::PeerNode;
 
     #[test]
     fn leaders_of_other_regions_precede_their_followers() {

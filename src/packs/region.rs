@@ -18,6 +18,7 @@ use crate::health::conditions::Conditions;
 use crate::model::chunk::ChunkId;
 use crate::model::errors::RegionError;
 use crate::model::feature_level::FeatureLevel;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::pack::{Pack, PackChange, PackDescription, PackId, PackState, Shard, ShardId, Stripe};
@@ -44,7 +45,6 @@ use crate::topology::counterparts::Counterparts;
 use crate::topology::feature_levels::FeatureLevels;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
-use crate::topology::peer_node::PeerNode;
 use crate::wire::packs::{PackRequest, Survey};
 use crate::wire::requests::{PeerRequest, decode_response, encode_response};
 

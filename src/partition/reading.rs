@@ -15,38 +15,11 @@ use crate::model::request::PageRequest;
 use crate::model::results::{FieldPage, ListedKey, ListingPage, MemberPage};
 use crate::model::rows::{Collection, DropMarker, Row, Summary};
 use crate::model::workspace::RowSource as _;
-use crate::ports::blocking::BlockingTaskError;
-use crate::ports::error_chain;
-use crate::ports::store::{Family, Store, StoreError};
+use crate::ports::store::{Family, Store};
 use crate::storage::partition::{ReadError, StoredRows, scan};
-use crate::wire::codec::DecodeError;
 use crate::wire::keys::names::{Listing, NameKey};
 use crate::wire::keys::row::{KeyRange, RowKey};
 use crate::wire::values;
-
-impl From<ReadError> for RegionError {
-    fn from(error: ReadError) -> Self {
-        Self::Unreadable(error_chain(&error))
-    }
-}
-
-impl From<StoreError> for RegionError {
-    fn from(error: StoreError) -> Self {
-        Self::Unreadable(error_chain(&error))
-    }
-}
-
-impl From<BlockingTaskError> for RegionError {
-    fn from(error: BlockingTaskError) -> Self {
-        Self::Internal(error.to_string())
-    }
-}
-
-impl From<DecodeError> for RegionError {
-    fn from(error: DecodeError) -> Self {
-        ReadError::from(error).into()
-    }
-}
 
 /// Scans `range` into a page and returns the items and whether more remain. `decode` converts each
 /// entry to an item and its size in bytes, or returns `None` to skip it.

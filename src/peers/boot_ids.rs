@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::topology::peer_node::PeerNode;
+use crate::model::hubs::routes::PeerNode;
 
 /// The boot ID from each peer's last accepted connection.
 #[derive(Default)]

@@ -15,12 +15,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::model::feature_level::FeatureLevel;
+use crate::model::hubs::routes::PeerNode;
 use crate::peers::error::{ConnectionError, HANDSHAKE_TIMEOUT};
 use crate::peers::serve::Listener;
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::link::{CloseCode, Connection, DialTarget, LinkError, Network, Stream};
 use crate::topology::link::Link;
-use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Introduction, Message};
 
 /// Head start of the direct dial, which takes two round trips if the peer can be dialed.

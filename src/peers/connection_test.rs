@@ -5,9 +5,9 @@ use std::pin::pin;
 use futures_util::FutureExt as _;
 
 use super::*;
+use crate::model::hubs::routes::PeerNode;
 use crate::peers::kit_test::{MemoryConnection, REGION, connect_to, node_id};
 use crate::ports::link_conformance::{memory_stream, within};
-use crate::topology::peer_node::PeerNode;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use tokio::time::{sleep, timeout};
 
-use crate::model::hubs::routes::Route;
+use crate::model::hubs::routes::{PeerNode, Route};
 use crate::peers::boot_ids::BootIds;
 use crate::peers::connection::PeerConnection;
 use crate::peers::error::ConnectionError;
@@ -28,7 +28,6 @@ use crate::ports::entropy::Entropy;
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, DialTarget, Stream};
 use crate::supervision::{Activity, Failure};
-use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::Introduction;
 
 /// Time that a connection must stay up before the reconnect backoff resets.

@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::peers::error::{ConnectionError, HANDSHAKE_TIMEOUT, HandlerError};
 use crate::peers::service::PeerService;
@@ -21,7 +22,6 @@ use crate::peers::streams::{next, open};
 use crate::ports::error_chain;
 use crate::ports::link::{CloseCode, Connection, LinkError, Stream};
 use crate::topology::fenced_nodes::FencedNodes;
-use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Introduction, Message};
 
 /// Delay before repeating an announcement that the peer has not confirmed.

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 use crate::model::feature_level::{FeatureLevel, LevelState};
+use crate::model::hubs::routes::PeerNode;
 use crate::model::region_list::{Comparison, Epoch, RegionList};
 use crate::peers::error::{ConnectionError, HANDSHAKE_TIMEOUT, HandshakeError};
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::link::{Connection, DialTarget, PeerIdentity, Priority, Stream};
 use crate::topology::feature_levels::Release;
-use crate::topology::peer_node::PeerNode;
 use crate::topology::region_table::RegionTable;
 use crate::wire::messages::{Introduction, Message};
 

@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc};
 
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{Incarnation, NodeId, PartitionCount, PartitionId};
 use crate::model::limits;
 use crate::peers::connection::PeerConnection;
@@ -23,7 +24,6 @@ use crate::ports::error_chain;
 use crate::ports::link::{CloseCode, Connection, DialTarget, LinkError, Network, PeerIdentity, Stream};
 use crate::ports::link_conformance::{memory_stream, within};
 use crate::supervision::Supervisor;
-use crate::topology::peer_node::PeerNode;
 use crate::transport::test_network::TestNetwork;
 use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION};
 

@@ -1,11 +1,11 @@
 //! Exchanges feature levels between nodes (decision 0094).
 
 use crate::model::feature_level::{FeatureLevel, LevelState};
+use crate::model::hubs::routes::PeerNode;
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, Stream};
-use crate::topology::peer_node::PeerNode;
 use crate::topology::region_table::RegionTable;
 use crate::wire::messages::{LevelReport, Message};
 

@@ -50,6 +50,7 @@ use std::sync::{Arc, Once, OnceLock};
 
 use parking_lot::Mutex;
 
+use crate::model::hubs::routes::PeerNode;
 use crate::peers::callbacks::Callbacks;
 use crate::peers::connection::PeerConnection;
 use crate::peers::dial::Dialer;
@@ -60,7 +61,6 @@ use crate::ports::clock::Clock;
 use crate::ports::entropy::Entropy;
 use crate::ports::link::{DialTarget, Network};
 use crate::supervision::{Spec, Supervisor};
-use crate::topology::peer_node::PeerNode;
 
 pub(crate) use error::{CallError, HANDSHAKE_TIMEOUT};
 pub(crate) use handshake::Handshaker;

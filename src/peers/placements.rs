@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::model::hubs::routes::Route;
+use crate::model::hubs::routes::{PeerNode, Route};
 use crate::model::limits;
 use crate::model::placement::{PlacementId, Transit};
 use crate::peers::error::{ConnectionError, HANDSHAKE_TIMEOUT};
@@ -21,7 +21,6 @@ use crate::peers::streams::{next, open, unexpected};
 use crate::peers::tunnel::Tunnels;
 use crate::ports::error_chain;
 use crate::ports::link::{CloseCode, Connection, DialTarget, LinkError, Network, Stream};
-use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::Message;
 
 /// Maximum number of connections that wait for a starting engine. Further peers dial again.

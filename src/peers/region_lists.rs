@@ -4,11 +4,11 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use crate::model::hubs::routes::PeerNode;
 use crate::model::region_list::{Epoch, RegionList};
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::link::{Connection, Stream};
-use crate::topology::peer_node::PeerNode;
 use crate::topology::region_table::RegionTable;
 use crate::wire::messages::Message;
 

@@ -5,10 +5,10 @@ use std::sync::{OnceLock, Weak};
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use crate::model::hubs::routes::PeerNode;
 use crate::peers::error::HandlerError;
 use crate::ports::error_chain;
 use crate::ports::link::Stream;
-use crate::topology::peer_node::PeerNode;
 use crate::wire::codec::DecodeError;
 use crate::wire::relay::RelayOutcome;
 use crate::wire::requests::encode_response;

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::peers::boot_ids::BootIds;
@@ -22,7 +23,6 @@ use crate::peers::{PeerService, levels, region_lists};
 use crate::ports::error_chain;
 use crate::ports::link::{CloseCode, Connection, LinkError, Network, Stream};
 use crate::supervision::{Activity, Failure};
-use crate::topology::peer_node::PeerNode;
 use crate::topology::region_table::RegionTable;
 use crate::wire::messages::{Introduction, Message};
 

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::peers::error::{ConnectionError, HandlerError};
 use crate::ports::link::{Connection, Stream};
-use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Introduction, Message};
 
 /// Handles the connections to a set of peers.

@@ -1,6 +1,8 @@
 //! Port for work that may block on disk I/O. Runs the work on dedicated threads, or inline when
 //! execution must be deterministic.
 
+use crate::model::errors::RegionError;
+
 /// Amount added to the Unix nice value of background threads. Under CPU contention, a background
 /// thread gets about a third of the CPU time of a normal thread. Clients take priority, but a fully
 /// loaded region still replicates its writes.
@@ -19,6 +21,12 @@ pub enum BlockingWork {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("blocking task did not complete: {0}")]
 pub struct BlockingTaskError(String);
+
+impl From<BlockingTaskError> for RegionError {
+    fn from(error: BlockingTaskError) -> Self {
+        Self::Internal(error.to_string())
+    }
+}
 
 impl BlockingWork {
     /// Runs `work` and returns its result.

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::model::health::Condition;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{ClusterName, NodeId, RegionId};
 
 /// A peer's identity according to its certificate.
@@ -23,6 +24,15 @@ pub struct PeerIdentity {
     pub region: RegionId,
     pub node: NodeId,
     pub certificate_expires: SystemTime,
+}
+
+impl From<&PeerIdentity> for PeerNode {
+    fn from(identity: &PeerIdentity) -> Self {
+        Self {
+            region: identity.region,
+            node: identity.node,
+        }
+    }
 }
 
 /// Status of a node's certificate and trusted certificate authorities.
@@ -77,6 +87,15 @@ pub struct DialTarget {
     pub node: NodeId,
     /// `host:port` of the peer's QUIC endpoint.
     pub address: String,
+}
+
+impl From<&DialTarget> for PeerNode {
+    fn from(target: &DialTarget) -> Self {
+        Self {
+            region: target.region,
+            node: target.node,
+        }
+    }
 }
 
 /// Reason for closing a connection. The numeric codes are part of the wire protocol and must never

@@ -10,6 +10,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::model::errors::RegionError;
+use crate::ports::error_chain;
 pub use crate::ports::write_set::{ReserveShare, Update, WriteSet};
 use crate::wire::keys::row::KeyRange;
 
@@ -196,6 +198,12 @@ pub enum StoreError {
     /// The store was closed during the call.
     #[error("the store is closed")]
     Closed,
+}
+
+impl From<StoreError> for RegionError {
+    fn from(error: StoreError) -> Self {
+        Self::Unreadable(error_chain(&error))
+    }
 }
 
 /// Callback invoked with each key and value of a scan. Returns `Break` to stop the scan.

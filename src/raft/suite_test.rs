@@ -7,19 +7,7 @@ use super::log::GroupLog;
 use super::log_test_kit::{GROUP, Machine};
 use super::state_machine_test_kit::TestStateMachine;
 use super::types::{GroupTypes, StorageError};
-use crate::model::ids::Incarnation;
-use crate::model::raft::RaftNodeId;
 use crate::storage::MemoryStore;
-
-/// The suite identifies nodes by number and expects 0 to be the default ID.
-impl From<u64> for RaftNodeId {
-    fn from(number: u64) -> Self {
-        match number {
-            0 => Self::default(),
-            _ => Self::new(format!("n{number}").parse().unwrap(), Incarnation(1)),
-        }
-    }
-}
 
 struct MachineBuilder(fn() -> Machine);
 

@@ -14,6 +14,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::model::consensus::Layout;
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{NodeId, PartitionCount, PartitionId};
 use crate::peers::error::ConnectionError;
 use crate::peers::error::HandlerError;
@@ -28,7 +29,6 @@ use crate::region::consensus::Consensus;
 use crate::region::heartbeats::Heartbeats;
 use crate::region::service::GroupService;
 use crate::topology::node_table::NodeTable;
-use crate::topology::peer_node::PeerNode;
 use crate::wire::codec::DecodeError;
 use crate::wire::group::GroupResponse;
 use crate::wire::heartbeat::NodeHeartbeat;

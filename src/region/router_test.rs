@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::model::consensus::{LocalMembership, MemberId, ReplicationFactor};
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::Incarnation;
 use crate::model::raft::{RaftIndex, Term};
 use crate::peers::PeerService as _;
@@ -12,7 +13,6 @@ use crate::region::leases::Leases;
 use crate::region::peers::RegionPeers;
 use crate::region::read_index::ReadIndex;
 use crate::replication::kit_test::{P, TestNode, next_message};
-use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{CallRequest, CallResponse, Message};
 
 /// The first of three nodes, with the remote ends of its peer connections.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::peers::error::HandlerError;
 use crate::peers::request_handler::RequestHandlerSlot;
@@ -23,7 +24,6 @@ use crate::region::writes::LeaderWrites;
 use crate::telemetry::violations::{Violation, Violations};
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::pauses::PauseTable;
-use crate::topology::peer_node::PeerNode;
 use crate::wire::group::{GroupRequest, GroupResponse};
 
 /// Checks the sender of each request and passes the request to its handler.

@@ -10,6 +10,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::model::change::EncodedCommit;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::replication::vector_stream::VectorStream;
@@ -27,7 +28,6 @@ use crate::telemetry::violations::{Violation, Violations};
 use crate::topology::group_table::GroupTable;
 use crate::topology::link::Link;
 use crate::topology::partition_table::PartitionTable;
-use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::batch;
 use crate::wire::codec::DecodeError;

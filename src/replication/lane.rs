@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::model::hlc::WallTime;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::replication::vector_stream::VectorStream;
@@ -18,7 +19,6 @@ use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::{FrameSender, LinkError};
 use crate::telemetry::tracer::Tracer;
 use crate::topology::link::{Link, QUARANTINE};
-use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Message, Rewind, RewindReason, TracedCommit};
 
 /// Number of the express lane in `OpenLane`. Regular lanes are numbered from zero.

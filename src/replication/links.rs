@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::RegionId;
 use crate::peers::PeerService;
 use crate::peers::error::ConnectionError;
@@ -16,7 +17,6 @@ use crate::replication::heartbeats::{HeartbeatReceiver, Peer};
 use crate::replication::inbound::CommitReceiver;
 use crate::replication::queries::QueryServer;
 use crate::replication::shipper::{self, ShipperMessage, Shippers};
-use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::messages::{Introduction, Message};
 

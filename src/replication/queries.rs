@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{PartitionId, ReplicaId, Seq};
 use crate::model::limits;
 use crate::model::vector::Dot;
@@ -23,7 +24,6 @@ use crate::storage::partition::{ReadError, commits_from};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
-use crate::topology::peer_node::PeerNode;
 use crate::wire::batch::Packer;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Commits, Message};

@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::model::entry::ResyncStep;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::replication::resync::ResyncProgress;
@@ -29,7 +30,6 @@ use crate::telemetry::violations::{Violation, Violations};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::local_replica::LocalReplica;
-use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::keys::staging::{ChunkKey, Staged};
 

@@ -9,10 +9,10 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::model::feature_level::{FeatureLevel, LevelState};
+use crate::model::hubs::routes::PeerNode;
 use crate::model::mutation::{self, Mutation};
 use crate::ports::store::{Durability, Store, StoreError};
 use crate::storage::{self, Database, Identity, IdentityError};
-use crate::topology::peer_node::PeerNode;
 use crate::topology::signal::{Signal, Subscription};
 
 /// The binary that a node runs.

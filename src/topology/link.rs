@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 
 use crate::model::health::{ClockOffsets, FailureDetector};
 use crate::model::hlc::WallTime;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{Incarnation, PartitionCount, PartitionId};
 use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 use crate::ports::link::{CloseCode, Connection, DialTarget, Traffic};
 use crate::telemetry::counts::{Counter, Histogram, exponential_bounds};
-use crate::topology::peer_node::PeerNode;
 use crate::topology::routing::NeighborState;
 use crate::wire::messages::Ping;
 

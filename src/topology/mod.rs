@@ -18,7 +18,6 @@ pub mod node_table;
 pub mod partition_queue;
 pub mod partition_table;
 pub mod pauses;
-pub mod peer_node;
 pub mod peer_region;
 pub mod peer_regions;
 pub mod peer_view;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::region_list::{Epoch, MemberState, RegionList, Secondary};
@@ -15,7 +16,6 @@ use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Connection;
 use crate::topology::feature_levels::FeatureLevels;
 use crate::topology::link::Link;
-use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_region::PeerRegion;
 use crate::topology::routing::Routing;
 use crate::topology::signal::{Signal, Subscription};

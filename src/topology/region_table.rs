@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 
 use crate::model::feature_level::LevelState;
 use crate::model::hubs::HubLayout;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{PartitionCount, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::region_list::{Comparison, NodeAddress, RegionEntry, RegionList};
@@ -18,7 +19,6 @@ use crate::ports::link::DialTarget;
 use crate::ports::store::{Durability, Family, StoreError, WriteSet};
 use crate::storage::Database;
 use crate::topology::feature_levels::{FeatureLevels, LevelError};
-use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_region::{LinkSettings, PeerRegion};
 use crate::topology::peer_regions::{PeerEpoch, PeerRegions};
 use crate::wire::keys::meta;

@@ -4,6 +4,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::model::errors::RegionError;
+
 /// Limit on the decoded size of inputs in the largest size class. In theory, a maximum-size frame
 /// of one-byte integers could exceed this limit (see [`CLAIMED_BYTES_PER_BYTE_MAX`]), but real
 /// frames do not.
@@ -28,6 +30,10 @@ const LARGE_BYTES_MAX: usize = 16 * MEDIUM_BYTES_MAX;
 /// than the unused space.
 const ENCODED_BYTES_EXPECTED: usize = 512;
 
+/// Error message for stored data that cannot be decoded.
+pub const UNREADABLE_DATA: &str = "stored data is corrupt or was written by a newer version; run `atoll verify` on the \
+         data directory";
+
 /// An error decoding malformed bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{subject} cannot be decoded: {detail}")]
@@ -36,6 +42,12 @@ pub struct DecodeError {
     pub subject: &'static str,
     /// The cause of the failure.
     pub detail: String,
+}
+
+impl From<DecodeError> for RegionError {
+    fn from(error: DecodeError) -> Self {
+        Self::Unreadable(format!("{UNREADABLE_DATA}: {error}"))
+    }
 }
 
 impl DecodeError {

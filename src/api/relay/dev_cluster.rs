@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 
 use crate::api::{ApiService, NativeApi};
 use crate::coordinator::relay::Target;
+use crate::model::hubs::routes::PeerNode;
 use crate::ports::back_reference::BackReference;
-use crate::topology::peer_node::PeerNode;
 
 /// The nodes of a development cluster. They relay requests by function call, so the console can
 /// reach every region while links are paused or cut. Clones share the same nodes.

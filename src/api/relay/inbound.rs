@@ -17,10 +17,10 @@ use crate::api::relay::{
 use crate::api::server::Encrypted;
 use crate::api::{Apis, NativeApi, dispatch, placements};
 use crate::auth::relay::RelayCipher;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::limits;
 use crate::peers::request_handler::PeerRequestHandler;
 use crate::ports::link::Stream;
-use crate::topology::peer_node::PeerNode;
 use crate::wire::codec::{self, DecodeError};
 use crate::wire::relay::{RelayOutcome, RelayedRequest, RelayedResponse};
 use crate::wire::requests::encode_response;

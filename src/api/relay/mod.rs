@@ -18,7 +18,7 @@ use bytes::Bytes;
 use crate::api::problem::Problem;
 use crate::api::{NativeApi, headers};
 use crate::coordinator::relay::{RelayRouter, Target};
-use crate::topology::peer_node::PeerNode;
+use crate::model::hubs::routes::PeerNode;
 use crate::wire::relay::RelayedHeaders;
 
 pub use dev_cluster::DevCluster;

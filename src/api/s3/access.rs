@@ -11,8 +11,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
+use s3s::S3ErrorCode;
 use s3s::access::{S3Access, S3AccessContext};
-use s3s::{S3Error, S3ErrorCode, S3Result};
 
 use crate::admission::Admission;
 use crate::admission::scratch::Scratch;
@@ -24,7 +24,7 @@ use crate::api::relay::RelayedBy;
 use crate::api::s3::body::decode_chunks;
 use crate::api::s3::call::{Authorized, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
 use crate::api::s3::checksums::{BodyHasher, ExpectedDigests, check_length};
-use crate::api::s3::errors::{error, malformed_xml};
+use crate::api::s3::errors::{S3Error, error, malformed_xml};
 use crate::api::s3::forms::FormFields;
 use crate::api::s3::headers::header_text;
 use crate::api::s3::permissions::{AccessAttempt, RequestedOperation, permission, set_upload_values};
@@ -519,7 +519,7 @@ pub(super) struct Access(pub(super) Arc<Call>);
 
 #[async_trait]
 impl S3Access for Access {
-    async fn check(&self, cx: &mut S3AccessContext<'_>) -> S3Result<()> {
+    async fn check(&self, cx: &mut S3AccessContext<'_>) -> s3s::S3Result<()> {
         if self.0.document.get().is_some() {
             // Second pass with a rewritten document. The request is already authorized.
             return Ok(());
@@ -545,7 +545,7 @@ impl S3Access for Access {
             audit_result = audited.begin(&call.api.security, &parameters).await;
         }
         call.trail.lock().audited = audited;
-        audit_result?;
+        audit_result.map_err(S3Error::from)?;
         // Check features before reporting a denial. A policy that requires a feature would
         // otherwise hide the fact that the feature is unsupported.
         guard::check_features(&call.head.headers)?;
@@ -567,7 +567,7 @@ impl S3Access for Access {
             Some(document) => {
                 let _ = call.document.set(document);
                 // The client never sees this error. The request is dispatched again.
-                Err(malformed_xml("the document was rewritten"))
+                Err(malformed_xml("the document was rewritten").into())
             }
         }
     }

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::HeaderMap;
 use s3s::dto::{self, ObjectOwnership, Owner};
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 
 use crate::api::s3::call::{Call, OpenBucket};
 use crate::api::s3::documents::Document;
-use crate::api::s3::errors::{error, invalid_argument, invalid_request, malformed_xml};
+use crate::api::s3::errors::{S3Error, S3Result, error, invalid_argument, invalid_request, malformed_xml};
 use crate::api::s3::headers::header_text;
 use crate::api::s3::tags::{resolve_version, update_version};
 use crate::model::access::{AccessKeyId, Principal, Resource, Role};

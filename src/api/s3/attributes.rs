@@ -1,15 +1,16 @@
 //! `GetObjectAttributes`: returns an object's size, checksums and parts without its data.
 
 use axum::http::HeaderMap;
+use s3s::S3Response;
 use s3s::dto::{
     ETag, GetObjectAttributesInput, GetObjectAttributesOutput, GetObjectAttributesParts, ObjectPart,
     StorageClass,
 };
-use s3s::{S3Response, S3Result};
 
 use crate::api::s3::call::{Call, key, time, version_id};
 use crate::api::s3::checksums;
 use crate::api::s3::encryption::{Purpose, unlock_for_read};
+use crate::api::s3::errors::S3Result;
 use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::reading::check_conditions;
 use crate::api::s3::versions::{require_present, visible_version_id};

@@ -8,12 +8,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use s3s::S3ErrorCode;
 use s3s::auth::{S3Auth, SecretKey};
-use s3s::{S3ErrorCode, S3Result};
 
 use crate::api::credentials::{self, Verified, find_key};
 use crate::api::problem::Code;
 use crate::api::s3::call::Call;
+use crate::api::s3::errors::{S3Error, S3Result};
 use crate::api::s3::headers::header_text;
 use crate::api::s3::{errors, guard};
 use crate::auth::temporary::{self, TemporaryKey, TokenError};
@@ -48,14 +49,14 @@ pub(super) struct SecretProvider(pub(super) Arc<Call>);
 
 #[async_trait]
 impl S3Auth for SecretProvider {
-    async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
+    async fn get_secret_key(&self, access_key: &str) -> s3s::S3Result<SecretKey> {
         self.0.trail.lock().claimed_key = Some(access_key.to_owned());
         if let Some(token) = token(&self.0) {
-            return temporary_secret(&self.0, access_key, &token).await;
+            return Ok(temporary_secret(&self.0, access_key, &token).await?);
         }
         if access_key.starts_with(temporary::ID_PREFIX) {
             let detail = "temporary credentials require a session token: send it in x-amz-security-token";
-            return Err(errors::error(S3ErrorCode::InvalidToken, detail));
+            return Err(errors::error(S3ErrorCode::InvalidToken, detail).into());
         }
         let security = &self.0.api.security;
         let unknown = |detail: &str| errors::error(S3ErrorCode::InvalidAccessKeyId, detail);
@@ -67,7 +68,8 @@ impl S3Auth for SecretProvider {
                     "this node cannot verify access keys because it has no auth.key: use \
                      \"anonymous\" as both the access key ID and the secret, or send the request \
                      unsigned",
-                )),
+                )
+                .into()),
             };
         }
         let unknown_key = || {
@@ -81,7 +83,8 @@ impl S3Auth for SecretProvider {
             let now = security.clock.now();
             security.access.signer(id, now, |secret| SecretKey::from(secret))
         };
-        let (holder, mut secrets) = find_key(security, id, lookup).await?.ok_or_else(unknown_key)?;
+        let found = find_key(security, id, lookup).await.map_err(S3Error::from)?;
+        let (holder, mut secrets) = found.ok_or_else(unknown_key)?;
         let mut signer = self.0.signer.lock();
         // A secret may have expired since the last attempt, but at least one remains.
         let attempt = signer.attempt.min(secrets.len() - 1);

@@ -10,13 +10,13 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use s3s::S3Error;
 
 use crate::admission::Admission;
 use crate::admission::scratch::Scratch;
 use crate::api::body::RequestBody;
 use crate::api::s3::call::Call;
 use crate::api::s3::chunked::{Framing, Reframer};
+use crate::api::s3::errors::S3Error;
 use crate::api::s3::{errors, forms};
 use crate::model::limits;
 

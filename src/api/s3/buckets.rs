@@ -14,12 +14,12 @@ use s3s::dto::{
     HeadBucketOutput, ListBucketsInput, ListBucketsOutput, PutBucketVersioningInput,
     PutBucketVersioningOutput,
 };
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 
 use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Authorized, Call, OpenBucket, time};
 use crate::api::s3::consistency::ConsistencySettings;
-use crate::api::s3::errors::{error, not_implemented};
+use crate::api::s3::errors::{S3Error, S3Result, error, not_implemented};
 use crate::api::s3::locations::{self, LOCATION_DEFAULT};
 use crate::api::s3::{acl, lock};
 use crate::auth::ANONYMOUS_ID;

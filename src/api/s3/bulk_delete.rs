@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use s3s::dto::{
     DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, Error as FailedObject, ObjectIdentifier,
 };
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::admission::pools::{Permit, Queue};
 use crate::api::s3::call::{Call, OpenBucket, no_such_bucket, version_id};
 use crate::api::s3::conditions::DeleteConditions;
-use crate::api::s3::errors::{error, malformed_xml};
+use crate::api::s3::errors::{S3Error, S3Result, error, malformed_xml};
 use crate::api::s3::objects::{Deleted, delete_one};
 use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::retries::recover_delete;

@@ -9,8 +9,8 @@ use axum::http::request::Parts;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
+use s3s::S3ErrorCode;
 use s3s::dto::Timestamp;
-use s3s::{S3Error, S3ErrorCode};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -20,7 +20,7 @@ use crate::api::body::RequestBody;
 use crate::api::s3::audit::Trail;
 use crate::api::s3::auth::Signer;
 use crate::api::s3::body::SharedBody;
-use crate::api::s3::errors::{error, invalid_argument, invalid_request};
+use crate::api::s3::errors::{S3Error, error, invalid_argument, invalid_request};
 use crate::api::s3::forms::FormFields;
 use crate::api::s3::gateway::Gateway;
 use crate::api::s3::headers::{header_text, join_repeated};

@@ -9,12 +9,12 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
+use s3s::S3ErrorCode;
 use s3s::checksum::ChecksumHasher;
 use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
 use s3s::dto::{Checksum, ChecksumAlgorithm, CompletedPart};
-use s3s::{S3Error, S3ErrorCode};
 
-use crate::api::s3::errors::{custom_error, error, invalid_request, payload_hash_mismatch};
+use crate::api::s3::errors::{S3Error, custom_error, error, invalid_request, payload_hash_mismatch};
 use crate::api::s3::headers::header_text;
 
 /// Key under which an object's checksum metadata stores the checksum type.

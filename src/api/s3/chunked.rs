@@ -11,8 +11,9 @@
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
-use s3s::{S3Error, S3ErrorCode};
+use s3s::S3ErrorCode;
 
+use crate::api::s3::errors::S3Error;
 use crate::model::limits;
 
 /// Maximum length of a chunk header line, which holds the size and a 64-digit signature.

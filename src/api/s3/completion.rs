@@ -12,13 +12,13 @@ use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, Checksum, CompleteMultipartUploadInput,
     CompleteMultipartUploadOutput, CompletedPart, ETag,
 };
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 
 use crate::api::s3::call::{Call, OpenBucket, key};
 use crate::api::s3::checksums::{self, Algorithm, COMPOSITE, to_stored};
 use crate::api::s3::conditions::Conditions;
 use crate::api::s3::encryption::{Protection, Purpose, customer_key_required};
-use crate::api::s3::errors::{error, invalid_request, malformed_xml};
+use crate::api::s3::errors::{S3Error, S3Result, error, invalid_request, malformed_xml};
 use crate::api::s3::multipart::{
     UploadHead, all_parts, map_missing_upload, remove_rows, row, rows, upload_bucket, write_parts,
 };

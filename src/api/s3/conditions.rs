@@ -5,10 +5,10 @@
 //! s3s would reject them.
 
 use axum::http::{HeaderMap, header};
-use s3s::S3Error;
 use s3s::dto::{Range, Timestamp};
 
 use crate::api::s3::call::{Call, OpenBucket, no_such_key, precondition_failed, time};
+use crate::api::s3::errors::S3Error;
 use crate::api::s3::headers::{header_text, parse_date};
 use crate::model::ids::{Key, SubKey};
 use crate::model::request::Precondition;

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
+use s3s::S3ErrorCode;
 use s3s::dto::{Tag, Tagging};
-use s3s::{S3Error, S3ErrorCode};
 
 use crate::admission::Admission;
 use crate::api::headers::ATOLL_CONSISTENCY;
 use crate::api::s3::call::{Call, OpenBucket};
-use crate::api::s3::errors::{error, invalid_argument};
+use crate::api::s3::errors::{S3Error, error, invalid_argument};
 use crate::api::s3::xml::{from_xml, to_xml};
 use crate::coordinator::lookups::is_miss;
 use crate::model::access::Principal;

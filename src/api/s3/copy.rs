@@ -15,13 +15,13 @@ use s3s::dto::{
     Checksum, CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, ETag, MetadataDirective,
     TaggingDirective,
 };
-use s3s::{S3Error, S3Request, S3Response, S3Result};
+use s3s::{S3Request, S3Response};
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
 use crate::api::s3::checksums::{Algorithm, BodyHasher};
 use crate::api::s3::conditions::Conditions;
 use crate::api::s3::encryption::{Protection, Purpose};
-use crate::api::s3::errors::{invalid_argument, invalid_request, not_implemented};
+use crate::api::s3::errors::{S3Error, S3Result, invalid_argument, invalid_request, not_implemented};
 use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers, stored_metadata};
 use crate::api::s3::objects::{Written, write_version};
 use crate::api::s3::permissions::AccessAttempt;

@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
-use s3s::S3Error;
 use s3s::dto::{CORSConfiguration, CORSRule};
 
 use crate::api::s3::call::Call;
-use crate::api::s3::errors::{custom_error, invalid_request};
+use crate::api::s3::errors::{S3Error, custom_error, invalid_request};
 use crate::api::s3::headers::{add_header, header_text};
 use crate::api::s3::{guard, xml};
 use crate::model::access::AccessKeyId;

@@ -10,10 +10,12 @@ use s3s::dto::{
     PutBucketLifecycleConfigurationOutput, Tag, Tagging, TransitionDefaultMinimumObjectSize,
 };
 use s3s::xml::Deserializer;
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 
 use crate::api::s3::call::{Call, OpenBucket};
-use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request, malformed_xml};
+use crate::api::s3::errors::{
+    S3Error, S3Result, custom_error, error, invalid_argument, invalid_request, malformed_xml,
+};
 use crate::api::s3::xml::{from_xml, to_xml};
 use crate::api::s3::{consistency, lifecycle, tags};
 use crate::model::{bucket, limits};

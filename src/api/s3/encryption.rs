@@ -9,13 +9,13 @@ use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
 use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{GetBucketEncryptionOutput, ServerSideEncryptionByDefault, ServerSideEncryptionConfiguration};
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 
 use crate::admission::Admission;
 use crate::api::s3::call::{Call, OpenBucket};
 use crate::api::s3::documents::Document;
 use crate::api::s3::errors::{
-    custom_error, error, invalid_argument, invalid_request, malformed_xml, not_implemented,
+    S3Error, S3Result, custom_error, error, invalid_argument, invalid_request, malformed_xml, not_implemented,
 };
 use crate::api::s3::headers::add_header;
 use crate::api::s3::state::S3Api;

@@ -1,8 +1,10 @@
 //! Maps region errors and protocol-independent problems to S3 error codes.
 
+use std::ops::{Deref, DerefMut};
+
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use s3s::{S3Error, S3ErrorCode};
+use s3s::S3ErrorCode;
 
 use crate::api::parsing;
 use crate::api::problem::{Code, Problem};
@@ -10,9 +12,37 @@ use crate::api::redact::internal_details;
 use crate::model::errors::RegionError;
 use crate::model::ids::NameError;
 
+/// Wrapper for [`s3s::S3Error`]. The orphan rule requires a local type for conversions from the
+/// errors of other crates.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub(crate) struct S3Error(#[from] s3s::S3Error);
+
+pub(super) type S3Result<T = ()> = Result<T, S3Error>;
+
+impl From<S3Error> for s3s::S3Error {
+    fn from(error: S3Error) -> Self {
+        error.0
+    }
+}
+
+impl Deref for S3Error {
+    type Target = s3s::S3Error;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for S3Error {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
+
 /// Creates an S3 error. `detail` should state what failed, on which resource, and what to do next.
 pub(super) fn error(code: S3ErrorCode, detail: impl Into<String>) -> S3Error {
-    S3Error::with_message(code, parsing::shorten(detail.into()))
+    S3Error(s3s::S3Error::with_message(code, parsing::shorten(detail.into())))
 }
 
 pub(super) fn invalid_argument(detail: impl Into<String>) -> S3Error {
@@ -162,7 +192,7 @@ pub(super) fn not_implemented(detail: impl Into<String>) -> S3Error {
 
 /// Serializes an error as an HTTP response.
 pub(super) fn response(error: S3Error) -> Response<Body> {
-    let result = error.to_http_response().map(|response| response.map(Body::new));
+    let result = error.0.to_http_response().map(|response| response.map(Body::new));
     result.unwrap_or_else(|error| {
         tracing::error!(%error, "failed to serialize an error as XML");
         let mut response = Response::new(Body::empty());

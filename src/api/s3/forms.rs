@@ -15,14 +15,14 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::BytesMut;
+use s3s::S3ErrorCode;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
-use s3s::{S3Error, S3ErrorCode, S3Result};
 use serde_json::Value;
 
 use crate::admission::Admission;
 use crate::api::parsing::{self, ParsedSize};
 use crate::api::s3::call::Call;
-use crate::api::s3::errors::{error, invalid_argument, invalid_request};
+use crate::api::s3::errors::{S3Error, S3Result, error, invalid_argument, invalid_request};
 use crate::api::s3::guard;
 use crate::api::s3::headers::{STORED_HEADERS, header_text};
 use crate::api::server::Connection;

@@ -6,11 +6,10 @@
 use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Uri, header};
-use s3s::{S3Error, S3Result};
 
 use crate::api::credentials;
 use crate::api::s3::call::Call;
-use crate::api::s3::errors::invalid_request;
+use crate::api::s3::errors::{S3Error, S3Result, invalid_request};
 use crate::api::s3::{S3Port, forms, guard, sts};
 
 /// Request extension with the original headers of a gateway request.

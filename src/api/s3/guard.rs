@@ -9,12 +9,12 @@ use std::borrow::Cow;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use percent_encoding::percent_decode_str;
+use s3s::S3ErrorCode;
 use s3s::dto::{Timestamp, TimestampFormat};
-use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::s3::checksums::{Algorithm, HASH_HEADER};
 use crate::api::s3::combined;
-use crate::api::s3::errors::{error, invalid_argument, invalid_request, not_implemented};
+use crate::api::s3::errors::{S3Error, error, invalid_argument, invalid_request, not_implemented};
 use crate::api::s3::headers::{format_time, header_text, pad_day};
 use crate::model::limits;
 
@@ -506,7 +506,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(name, HeaderValue::from_static(value));
             let rejection = check_features(&headers).err();
-            let code = rejection.as_ref().map(S3Error::code);
+            let code = rejection.as_ref().map(|error| error.code());
             let expected = (!is_accepted).then_some(&S3ErrorCode::NotImplemented);
             assert_eq!(code, expected, "{name}: {value}");
         }

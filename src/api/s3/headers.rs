@@ -6,10 +6,10 @@ use std::borrow::Cow;
 use axum::http::header::{AsHeaderName, IntoHeaderName};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
+use s3s::S3ErrorCode;
 use s3s::dto::{CopySource, Metadata, Timestamp, TimestampFormat};
-use s3s::{S3Error, S3ErrorCode};
 
-use crate::api::s3::errors::{error, invalid_argument};
+use crate::api::s3::errors::{S3Error, error, invalid_argument};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 

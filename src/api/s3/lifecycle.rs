@@ -2,7 +2,6 @@
 //! accepted rule is also enforced.
 
 use percent_encoding::utf8_percent_encode;
-use s3s::S3Error;
 use s3s::dto::{
     BucketLifecycleConfiguration, ExpirationStatus, LifecycleExpiration, LifecycleRule,
     NoncurrentVersionExpiration, NoncurrentVersionTransition, Timestamp, TimestampFormat, Transition,
@@ -10,7 +9,7 @@ use s3s::dto::{
 };
 
 use crate::api::s3::call::{OpenBucket, time};
-use crate::api::s3::errors::{invalid_argument, invalid_request, malformed_xml};
+use crate::api::s3::errors::{S3Error, invalid_argument, invalid_request, malformed_xml};
 use crate::api::s3::headers::{NAME_ENCODE_SET, format_time, http_date};
 use crate::api::s3::tags;
 use crate::api::s3::xml::from_xml;

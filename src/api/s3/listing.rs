@@ -6,17 +6,17 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use percent_encoding::utf8_percent_encode;
+use s3s::S3Response;
 use s3s::dto::{
     CommonPrefix, DeleteMarkerEntry, ETag, EncodingType, ListObjectVersionsInput, ListObjectVersionsOutput,
     ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, Object, ObjectVersion,
     Owner,
 };
 use s3s::xml::{SerResult, SerializeContent as _, Serializer};
-use s3s::{S3Error, S3Response, S3Result};
 
 use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Call, OpenBucket, time};
-use crate::api::s3::errors::{internal, invalid_argument};
+use crate::api::s3::errors::{S3Error, S3Result, internal, invalid_argument};
 use crate::api::s3::headers::NAME_ENCODE_SET;
 use crate::api::s3::storage_class;
 use crate::api::s3::xml::XmlBody;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use s3s::{S3Error, S3ErrorCode};
+use s3s::S3ErrorCode;
 
-use crate::api::s3::errors::error;
+use crate::api::s3::errors::{S3Error, error};
 use crate::api::s3::state::S3Api;
 use crate::model::binding::{Location, format_locations, parse_location};
 use crate::model::ids::{Namespace, RegionId, Tenant};

@@ -9,10 +9,12 @@ use s3s::dto::{
     ObjectLockConfiguration, ObjectLockEnabled, ObjectLockLegalHold, ObjectLockRetention, ObjectLockRule,
     Timestamp, TimestampFormat,
 };
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 
 use crate::api::s3::call::{Call, LAST_SECOND, OpenBucket, key, version_id};
-use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request, malformed_xml};
+use crate::api::s3::errors::{
+    S3Error, S3Result, custom_error, error, invalid_argument, invalid_request, malformed_xml,
+};
 use crate::api::s3::headers::{add_header, format_time, header_text};
 use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::versions::require_present;

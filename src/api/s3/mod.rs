@@ -247,7 +247,7 @@ async fn respond(call: &Arc<Call>) -> Response<Body> {
 }
 
 /// Rejects unsafe requests before they reach s3s. For a form upload, also reads the form fields.
-async fn prepare(call: &Call) -> S3Result<()> {
+async fn prepare(call: &Call) -> errors::S3Result<()> {
     guard::check(&call.head)?;
     consistency::requested_level(&call.head.headers)?;
     match forms::is_form(&call.head) {

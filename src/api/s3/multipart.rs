@@ -14,14 +14,14 @@ use s3s::dto::{
     CopyPartResult, CreateMultipartUploadInput, CreateMultipartUploadOutput, ETag, Range,
     UploadPartCopyInput, UploadPartCopyOutput, UploadPartInput, UploadPartOutput,
 };
-use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response};
 
 use crate::api::s3::call::{Call, OpenBucket, key, time};
 use crate::api::s3::checksums::{
     self, Algorithm, BodyDigests, BodyHasher, COMPOSITE, ExpectedDigests, FULL_OBJECT, add_headers, to_stored,
 };
 use crate::api::s3::encryption::{self, Protection, Purpose};
-use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request};
+use crate::api::s3::errors::{S3Error, S3Result, custom_error, error, invalid_argument, invalid_request};
 use crate::api::s3::headers::{stored_headers, stored_metadata};
 use crate::api::s3::objects::{Upload, check_version, store, stored_etag};
 use crate::api::s3::storage_class;

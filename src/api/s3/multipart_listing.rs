@@ -1,15 +1,16 @@
 //! `ListMultipartUploads` and `ListParts`.
 
+use s3s::S3Response;
 use s3s::dto::{
     ChecksumAlgorithm, CommonPrefix, ETag, Initiator, ListMultipartUploadsInput, ListMultipartUploadsOutput,
     ListPartsInput, ListPartsOutput, MultipartUpload, Part,
 };
-use s3s::{S3Response, S3Result};
 
 use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Call, OpenBucket, key, time};
 use crate::api::s3::checksums;
 use crate::api::s3::encryption::Protection;
+use crate::api::s3::errors::S3Result;
 use crate::api::s3::listing::{self, NameEncoder, PageParams, cursor_after};
 use crate::api::s3::multipart::{open, upload_bucket};
 use crate::model::bucket::ObjectListingKind;

@@ -3,16 +3,16 @@
 use std::net::IpAddr;
 
 use axum::http::Method;
+use s3s::S3Response;
 use s3s::dto::{
     Event, FilterRule, GetBucketNotificationConfigurationOutput, LambdaFunctionConfiguration,
     NotificationConfiguration, NotificationConfigurationFilter, QueueConfiguration, S3KeyFilter,
     TopicConfiguration,
 };
-use s3s::{S3Error, S3Response, S3Result};
 
 use crate::api::s3::buckets::owner_of;
 use crate::api::s3::call::Call;
-use crate::api::s3::errors::invalid_argument;
+use crate::api::s3::errors::{S3Error, S3Result, invalid_argument};
 use crate::model::bucket::{self, Bucket};
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use s3s::dto::{DeleteObjectInput, DeleteObjectOutput, ETag, PutObjectInput, PutObjectOutput, StreamingBlob};
-use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, TrailingHeaders};
+use s3s::{S3ErrorCode, S3Request, S3Response, TrailingHeaders};
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, version_id};
 use crate::api::s3::checksums::{
@@ -13,7 +13,9 @@ use crate::api::s3::checksums::{
 };
 use crate::api::s3::conditions::{Conditions, DeleteConditions};
 use crate::api::s3::encryption::Protection;
-use crate::api::s3::errors::{body_signature_error, error, invalid_argument, invalid_request};
+use crate::api::s3::errors::{
+    S3Error, S3Result, body_signature_error, error, invalid_argument, invalid_request,
+};
 use crate::api::s3::headers::{parse_date, stored_headers, stored_metadata};
 use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::retries::recover_delete;

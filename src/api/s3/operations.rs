@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use s3s::dto;
-use s3s::{S3, S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3, S3ErrorCode, S3Request, S3Response};
 
 use crate::api::reveals::Reveals;
 use crate::api::s3::access_log::configuration as logging;
 use crate::api::s3::call::Call;
 use crate::api::s3::documents::{self, Document};
-use crate::api::s3::errors::error;
+use crate::api::s3::errors::{S3Result, error};
 use crate::api::s3::notifications;
 use crate::api::s3::retries::recover;
 use crate::api::s3::storage_class;
@@ -43,10 +43,11 @@ macro_rules! operations {
 
         #[async_trait]
         impl S3 for Operations {
-            $(async fn $method(&self, request: Req<dto::$input>) -> Resp<dto::$output> {
+            $(async fn $method(&self, request: Req<dto::$input>) -> s3s::S3Result<S3Response<dto::$output>> {
                 let $call = &self.0;
                 let $request = request;
-                $body
+                let result: Resp<dto::$output> = $body;
+                result.map_err(Into::into)
             })*
         }
     };

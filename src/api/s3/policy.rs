@@ -2,12 +2,12 @@
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use s3s::dto::{GetBucketPolicyOutput, GetBucketPolicyStatusOutput, PolicyStatus};
-use s3s::{S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 
 use crate::api::s3::acl;
 use crate::api::s3::call::Call;
 use crate::api::s3::documents::Document;
-use crate::api::s3::errors::error;
+use crate::api::s3::errors::{S3Result, error};
 use crate::model::bucket;
 use crate::model::policy::Policy;
 

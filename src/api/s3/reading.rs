@@ -7,12 +7,12 @@ use futures_util::TryStreamExt as _;
 use s3s::dto::{
     ChecksumMode, GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput, Metadata, StreamingBlob,
 };
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
 use crate::api::s3::conditions::{Conditions, Unmet};
 use crate::api::s3::encryption::{Protection, Purpose, unlock_for_read};
-use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request};
+use crate::api::s3::errors::{S3Error, S3Result, custom_error, error, invalid_argument, invalid_request};
 use crate::api::s3::headers::{add_header, http_date, is_valid_header_name, parse_date};
 use crate::api::s3::rewriting::EXPIRES_PARAMETER;
 use crate::api::s3::storage_class;

@@ -11,12 +11,13 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
 use s3s::dto::{self, Checksum, CopyPartResult, ETag, PutObjectOutput, UploadPartOutput};
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 use tokio::sync::OnceCell;
 
 use crate::api::s3::call::{Call, OpenBucket, time};
 use crate::api::s3::checksums::{self, with_checksums};
 use crate::api::s3::encryption::{Protection, Purpose};
+use crate::api::s3::errors::{S3Error, S3Result};
 use crate::api::s3::headers::header_text;
 use crate::api::s3::objects::{Deleted, Written};
 use crate::api::s3::{completion, copy, guard, multipart};

@@ -12,7 +12,7 @@ use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Response, StatusCod
 use quick_xml::escape::escape;
 use s3s::dto::CopySource;
 use s3s::route::S3Route;
-use s3s::{S3Request, S3Response, S3Result};
+use s3s::{S3Request, S3Response};
 
 use crate::api::body::RequestBody;
 use crate::api::credentials::Identity;
@@ -21,6 +21,7 @@ use crate::api::responses;
 use crate::api::s3::audit::Trail;
 use crate::api::s3::call::Call;
 use crate::api::s3::conditions::Conditions;
+use crate::api::s3::errors::S3Result;
 use crate::api::s3::headers::copy_source;
 use crate::api::s3::{errors, gateway, guard, service_builder};
 use crate::coordinator::proxied::member::BucketAccess;
@@ -177,11 +178,11 @@ impl S3Route for AcceptAll {
         true
     }
 
-    async fn check_access(&self, _: &mut S3Request<s3s::Body>) -> S3Result<()> {
+    async fn check_access(&self, _: &mut S3Request<s3s::Body>) -> s3s::S3Result<()> {
         Ok(())
     }
 
-    async fn call(&self, _: S3Request<s3s::Body>) -> S3Result<S3Response<s3s::Body>> {
+    async fn call(&self, _: S3Request<s3s::Body>) -> s3s::S3Result<S3Response<s3s::Body>> {
         Ok(S3Response::new(s3s::Body::empty()))
     }
 }

@@ -2,10 +2,10 @@
 
 use axum::http::{HeaderMap, StatusCode};
 use s3s::dto::{RestoreObjectInput, RestoreObjectOutput, RestoreRequest, RestoreStatus};
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 
 use crate::api::s3::call::{Call, time};
-use crate::api::s3::errors::{error, invalid_argument, malformed_xml, not_implemented};
+use crate::api::s3::errors::{S3Error, S3Result, error, invalid_argument, malformed_xml, not_implemented};
 use crate::api::s3::headers::{add_header, header_text, http_date};
 use crate::api::s3::tags;
 use crate::model::object::ObjectVersion;

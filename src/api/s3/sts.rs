@@ -15,7 +15,7 @@ use data_encoding::HEXLOWER;
 use quick_xml::escape::escape;
 use ring::digest::{SHA256, digest};
 use s3s::route::S3Route;
-use s3s::{Body, HttpRequest, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{Body, HttpRequest, S3ErrorCode, S3Request, S3Response};
 
 use crate::admission::Admissions;
 use crate::api::audit::AuditedRequest;
@@ -23,7 +23,7 @@ use crate::api::credentials::{self, Identity};
 use crate::api::parsing;
 use crate::api::responses;
 use crate::api::s3::call::Call;
-use crate::api::s3::errors::{self, error};
+use crate::api::s3::errors::{self, S3Error, S3Result, error};
 use crate::api::s3::{checksums, forms, guard, service_builder};
 use crate::auth::audit::Call as AuditedCall;
 use crate::auth::oidc::OidcError;
@@ -178,7 +178,7 @@ impl S3Route for AssumeRole {
         true
     }
 
-    async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
+    async fn call(&self, request: S3Request<Body>) -> s3s::S3Result<S3Response<Body>> {
         let Self(call, parameters) = self;
         let mut identity = Identity::ANONYMOUS;
         let key = call.caller(&mut identity).and_then(|caller| {

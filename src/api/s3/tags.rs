@@ -5,10 +5,10 @@ use s3s::dto::{
     PutObjectTaggingInput, PutObjectTaggingOutput, Tag, TagSet, Tagging,
 };
 use s3s::xml::{Deserialize as _, Deserializer};
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 
 use crate::api::s3::call::{Call, OpenBucket, key, no_such_key, version_id};
-use crate::api::s3::errors::{error, malformed_xml};
+use crate::api::s3::errors::{S3Error, S3Result, error, malformed_xml};
 use crate::api::s3::permissions::{AccessAttempt, permission};
 use crate::api::s3::{retries, versions, xml};
 use crate::model::ids::Key;

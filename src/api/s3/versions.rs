@@ -1,10 +1,10 @@
 //! Reports version IDs, missing versions and delete markers to clients.
 
 use axum::http::{HeaderMap, HeaderValue, header};
-use s3s::{S3Error, S3ErrorCode};
+use s3s::S3ErrorCode;
 
 use crate::api::s3::call::{OpenBucket, no_such_key, time};
-use crate::api::s3::errors::error;
+use crate::api::s3::errors::{S3Error, error};
 use crate::api::s3::headers::{add_header, http_date};
 use crate::model::bucket::Versioning;
 use crate::model::ids::SubKey;

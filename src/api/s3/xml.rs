@@ -2,10 +2,9 @@
 
 use bytes::Bytes;
 use quick_xml::escape::escape;
-use s3s::S3Error;
 use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::api::s3::errors::internal;
+use crate::api::s3::errors::{S3Error, internal};
 use crate::model::limits;
 
 /// Response extension that holds an XML body to send instead of the body that s3s serialized.

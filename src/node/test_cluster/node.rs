@@ -16,6 +16,7 @@ use crate::api::test_client::{Headers, TestResponse, send};
 use crate::config::ClusterConfig;
 use crate::coordinator::replicas::Replicas;
 use crate::model::hlc::WallTime;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{Key, NodeId, PartitionId, ReplicaId};
 use crate::model::partitioning::partition_of;
 use crate::node::{Assembly, Fence, NodePorts, kit, wiring};
@@ -26,7 +27,6 @@ use crate::ports::link_conformance::within;
 use crate::ports::store::Committer;
 use crate::storage::NodeChunks;
 use crate::topology::partition_table::PartitionView;
-use crate::topology::peer_node::PeerNode;
 use crate::wire::requests::{PeerRequest, decode_response};
 
 /// A running node. Dereferences to its [`Assembly`].

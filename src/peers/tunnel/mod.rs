@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use tokio::time::timeout;
 
 use crate::model::hubs::ROUTE_HUBS_MAX;
-use crate::model::hubs::routes::Route;
+use crate::model::hubs::routes::{PeerNode, Route};
 use crate::peers::callbacks::Callbacks;
 use crate::peers::error::{ConnectionError, HANDSHAKE_TIMEOUT};
 use crate::peers::streams::{next, open, unexpected};
@@ -22,7 +22,6 @@ use crate::ports::clock::Clock;
 use crate::ports::error_chain;
 use crate::ports::link::{CloseCode, Connection, LinkError, Network, PeerIdentity, Stream, Traffic};
 use crate::topology::link::Link;
-use crate::topology::peer_node::PeerNode;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::messages::Message;
 

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use parking_lot::RwLock;
 
+use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::replication::shipper::ShipperMessage;
 use crate::supervision::Address;
-use crate::topology::peer_node::PeerNode;
 
 /// Handle to a shipper. Remains valid across restarts.
 #[derive(Debug, Clone)]

@@ -4,13 +4,15 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use crate::model::errors::RegionError;
 use crate::model::ids::{PartitionId, SubKey};
 use crate::model::limits;
 use crate::model::record::{RecordId, RowId};
 use crate::model::rows::{Row, Summary};
 use crate::model::workspace::RowSource;
+use crate::ports::error_chain;
 use crate::ports::store::{Family, Page, PageBuilder, Store, StoreError, StoreView};
-use crate::wire::codec::DecodeError;
+use crate::wire::codec::{DecodeError, UNREADABLE_DATA};
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::{KeyRange, RowKey};
 use crate::wire::values;
@@ -19,11 +21,14 @@ use crate::wire::values;
 pub enum ReadError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error(
-        "stored data is corrupt or was written by a newer version; run `atoll verify` on the \
-         data directory"
-    )]
+    #[error("{}", UNREADABLE_DATA)]
     Decode(#[from] DecodeError),
+}
+
+impl From<ReadError> for RegionError {
+    fn from(error: ReadError) -> Self {
+        Self::Unreadable(error_chain(&error))
+    }
 }
 
 /// Reads and decodes the value stored under `key`.

@@ -7,11 +7,13 @@ use s3s::dto::{
     BucketLoggingStatus, GetBucketLoggingOutput, LoggingEnabled, PartitionedPrefix, SimplePrefix,
     TargetObjectKeyFormat,
 };
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Response};
 use serde::{Deserialize, Serialize};
 
 use crate::api::s3::call::{Call, OpenBucket};
-use crate::api::s3::errors::{custom_error, error, invalid_argument, malformed_xml, not_implemented};
+use crate::api::s3::errors::{
+    S3Error, S3Result, custom_error, error, invalid_argument, malformed_xml, not_implemented,
+};
 use crate::api::s3::state::S3Api;
 use crate::model::bucket::Bucket;
 use crate::model::ids::{Key, Namespace};

@@ -10,13 +10,13 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody as _};
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
-use s3s::S3Error;
 use tokio::time::Instant;
 
 use crate::api::s3::access_log::buffer::Stream;
 use crate::api::s3::access_log::configuration::{KeyFormat, Logging, Source};
 use crate::api::s3::buckets::owner_of;
 use crate::api::s3::call::Call;
+use crate::api::s3::errors::S3Error;
 use crate::api::s3::guard;
 use crate::api::s3::headers::{NAME_ENCODE_SET, header_text};
 use crate::api::s3::locations::LOCATION_DEFAULT;
@@ -380,7 +380,7 @@ impl Call {
             operation: "BATCH.DELETE.OBJECT".to_owned(),
             key,
             version,
-            status: error.map_or(Some(StatusCode::NO_CONTENT), S3Error::status_code),
+            status: error.map_or(Some(StatusCode::NO_CONTENT), |error| error.status_code()),
             code: error.map(|error| error.code().as_str()),
             ..Record::default()
         };

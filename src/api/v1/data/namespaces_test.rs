@@ -14,11 +14,11 @@ use crate::coordinator::response::Response;
 use crate::model::access::Principal;
 use crate::model::change::{ConflictPolicy, Content};
 use crate::model::hlc::Hlc;
+use crate::model::hubs::routes::PeerNode;
 use crate::model::namespace::NamespaceChange;
 use crate::model::request::{Action, Request};
 use crate::model::session::SessionToken;
 use crate::node::kit::{ports_on, surface};
-use crate::topology::peer_node::PeerNode;
 use crate::wire::requests::{PeerRequest, decode_response};
 use crate::wire::session::TokenCodec;
 

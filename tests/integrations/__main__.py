@@ -4,31 +4,31 @@ import argparse
 import sys
 import tempfile
 
-import applications
-import backups
-import console
-import encryption
-import placement
-import storage
-from access_logs import access_logs
-from clients import clients
-from dns_routing import dns
-from feed import feed
-from handlers import handlers
-from hubs import hubs
-from notifications import notifications
-from object_lock import locked_backups, object_lock
-from recovery import recovery
+from cases import applications
+from cases import backups
+from cases import console
+from cases import encryption
+from cases import placement
+from cases import storage
+from cases.access_logs import access_logs
+from cases.clients import clients
+from cases.dns_routing import dns
+from cases.feed import feed
+from cases.handlers import handlers
+from cases.hubs import hubs
+from cases.notifications import notifications
+from cases.object_lock import locked_backups, object_lock
+from cases.recovery import recovery
+from cases.search import search
+from cases.placement_operations import placement_operations
+from cases.secondaries import secondaries
+from cases.shop import shop
+from cases.soak import soak
+from cases.sse import sse
+from cases.sso import sso
+from cases.tickets import tickets
+from cases.upgrade import upgrade
 from runner import run_all
-from search import search
-from placement_operations import placement_operations
-from secondaries import secondaries
-from shop import shop
-from soak import soak
-from sse import sse
-from sso import sso
-from tickets import tickets
-from upgrade import upgrade
 
 CASES = {
     "point-in-time": backups.point_in_time,

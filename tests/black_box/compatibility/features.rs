@@ -11,7 +11,7 @@ use axum::http::StatusCode;
 
 use super::{ARCHIVES, archives, create_access_key, output, prepare, run, start, tar};
 use crate::harness::{Cluster, atoll, check, free_port, wait_until};
-use crate::lost_disks::NO_FEED_HISTORY;
+use crate::recovery::lost_disks::NO_FEED_HISTORY;
 
 /// The commands that populate a new archive.
 const WRITES: &[&str] = &[

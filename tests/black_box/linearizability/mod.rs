@@ -5,7 +5,7 @@
 //! in that code cannot hide a fault here. See `docs/internals/testing.md`.
 
 mod client;
-#[path = "../../linearizability_checker/src/history.rs"]
+#[path = "../../tools/linearizability_checker/src/history.rs"]
 mod history;
 mod nemesis;
 mod workload;
@@ -66,7 +66,7 @@ async fn test_cluster(regions: usize, nodes: usize) {
 /// The state that the clients and faults of one test share. All of them run in one task.
 struct Run {
     cluster: Cluster,
-    /// Path of the binary of `tests/linearizability_checker`.
+    /// Path of the binary of `tests/tools/linearizability_checker`.
     checker: String,
     seed: u64,
     workloads: Vec<Workload>,

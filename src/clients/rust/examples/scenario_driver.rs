@@ -1,4 +1,4 @@
-//! Connects this crate to the scenarios in `tests/integrations/clients.py`.
+//! Connects this crate to the scenarios in `tests/integrations/cases/clients.py`.
 //!
 //! The argument is the configuration. Each input line is a call, and each output line is its
 //! result. All are JSON, in which bytes are Latin-1 text. `client_drivers.py` has the Python

@@ -1,0 +1,9 @@
+//! The command line, configuration errors and process behavior.
+
+mod commands;
+mod configurations;
+mod dev;
+mod export;
+mod logins;
+mod scripts;
+mod supervised;

@@ -1,0 +1,6 @@
+//! Health reports, metrics, traces and worker status.
+
+mod health;
+pub(crate) mod metrics;
+mod traces;
+mod workers;

@@ -1,6 +1,6 @@
 # Runs three regions as separate failure domains on one machine. See docs/operations/containers.md.
 #
-#   scripts/image && scripts/secrets && docker-compose up -d      (or: docker compose up -d)
+#   scripts/release/image && scripts/release/secrets && docker-compose up -d      (or: docker compose up -d)
 #
 # clients ── balancer ──┬── balancer-us-east ── us-east-1
 #                       ├── balancer-eu-west ── eu-west-1
@@ -137,9 +137,9 @@ volumes:
   backups: {}
   prometheus: {}
 
-# Created by scripts/secrets. Each node mounts only its own node key, and the CA key is never
-# mounted. All nodes and load balancers share one HTTPS certificate, because any of them may serve a
-# request. HAProxy expects the key next to the certificate.
+# Created by scripts/release/secrets. Each node mounts only its own node key, and the CA key is
+# never mounted. All nodes and load balancers share one HTTPS certificate, because any of them may
+# serve a request. HAProxy expects the key next to the certificate.
 secrets:
   ca.pem: {file: "${ATOLL_SECRETS:-./deploy/secrets}/ca.pem"}
   auth.key: {file: "${ATOLL_SECRETS:-./deploy/secrets}/auth.key"}

@@ -1,8 +1,8 @@
 //! Microbenchmarks for the write path. Run with `cargo bench`, which takes a few seconds once
 //! compiled.
 //!
-//! These are single-threaded, exclude disk I/O and help locate regressions. Use `scripts/bench` to
-//! measure the end-to-end cost of a write.
+//! These are single-threaded, exclude disk I/O and help locate regressions. Use `scripts/bench/run`
+//! to measure the end-to-end cost of a write.
 
 use std::hint::black_box;
 

@@ -1,8 +1,8 @@
 # Builds the Atoll image. Requires access to a container registry:
 #   docker build -f deploy/Dockerfile --build-arg REVISION=$(git rev-parse HEAD) -t atoll:local .
-# Without a registry, scripts/image builds an equivalent image from a locally compiled binary
-# (docs/decisions/0019-container-images-build-without-a-registry.md). This build compiles RocksDB once and Atoll
-# twice, which takes about an hour on two cores.
+# Without a registry, scripts/release/image builds an equivalent image from a locally compiled
+# binary (docs/decisions/0019-container-images-build-without-a-registry.md). This build compiles
+# RocksDB once and Atoll twice, which takes about an hour on two cores.
 
 FROM rust:1.95-bookworm AS builder
 RUN apt-get update \
@@ -11,15 +11,15 @@ RUN apt-get update \
 WORKDIR /src
 COPY . .
 # If PGO or BOLT fails, the build skips that optimization. The binary then uses more CPU time.
-RUN scripts/pgo /linked \
+RUN scripts/release/pgo /linked \
     || { cargo rustc --package atoll --locked --release --bin atoll -- -C link-arg=-Wl,--emit-relocs && cp target/release/atoll /linked; }
-RUN scripts/bolt /linked /atoll || strip --strip-all -o /atoll /linked
+RUN scripts/release/bolt /linked /atoll || strip --strip-all -o /atoll /linked
 RUN mkdir /data
 
 # Provides glibc, libgcc and libstdc++, but no shell or other tools.
 FROM gcr.io/distroless/cc-debian12
 COPY --from=builder /atoll /usr/bin/atoll
-# Volumes persist file ownership, so the UID must stay fixed and match scripts/image.
+# Volumes persist file ownership, so the UID must stay fixed and match scripts/release/image.
 COPY --from=builder --chown=10001:10001 /data /var/lib/atoll
 COPY --from=builder --chown=10001:10001 /data /var/backups/atoll
 ENV ATOLL_ENDPOINT=http://127.0.0.1:8101 PATH=/usr/bin

@@ -29,7 +29,7 @@ jobs:
           awk -v version="$version" '/^## / { gsub(/\[|\]/, ""); found = $2 == version; next } found' CHANGELOG.md >dist/notes.md
           test -s dist/notes.md || { echo "CHANGELOG.md has no section for $version"; exit 1; }
       - run: git config --global --add safe.directory "$PWD"
-      - run: scripts/release --output dist
+      - run: scripts/release/package --output dist
       - uses: actions/upload-artifact@v4
         with:
           name: dist
@@ -51,7 +51,7 @@ jobs:
         with:
           name: dist
           path: dist
-      - run: scripts/test-package --image ${{ matrix.image }} dist
+      - run: scripts/ci/test-package --image ${{ matrix.image }} dist
 
   draft:
     if: github.ref_type == 'tag'

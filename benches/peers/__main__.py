@@ -1,4 +1,4 @@
-"""Runs the peer benchmark. See `scripts/bench-peers --help`."""
+"""Runs the peer benchmark. See `scripts/bench/peers --help`."""
 
 import argparse
 import collections
@@ -31,7 +31,7 @@ STARTED = time.monotonic()
 
 
 def parse_options():
-    parser = argparse.ArgumentParser(prog="scripts/bench-peers", usage="see scripts/bench-peers --help", allow_abbrev=False)
+    parser = argparse.ArgumentParser(prog="scripts/bench/peers", usage="see scripts/bench/peers --help", allow_abbrev=False)
     parser.add_argument("--binary", type=os.path.abspath)
     parser.add_argument("--build", default="release build")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
@@ -166,7 +166,7 @@ def main():
         results = json.loads(options.results.read_text()) if options.results else run_rounds(options)
         rates = results.get("links", {})
         if not results["runs"] and not rates:
-            sys.exit("scripts/bench-peers: the selected systems support none of the selected workloads")
+            sys.exit("scripts/bench/peers: the selected systems support none of the selected workloads")
         if results["runs"]:
             print(report.details(results), report.summary(results), sep="\n\n", flush=True)
             if options.publish:

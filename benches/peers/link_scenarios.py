@@ -1,4 +1,4 @@
-"""The transfers that `scripts/bench-links` measures. Each scenario yields its findings."""
+"""The transfers that `scripts/bench/links` measures. Each scenario yields its findings."""
 
 import functools
 import itertools

@@ -1,4 +1,4 @@
-"""Measures replication over emulated WAN links. See `scripts/bench-links --help`."""
+"""Measures replication over emulated WAN links. See `scripts/bench/links --help`."""
 
 import argparse
 import os
@@ -26,7 +26,7 @@ def parse_link(text):
 
 
 def parse_options(arguments=None):
-    parser = argparse.ArgumentParser(prog="scripts/bench-links", usage="see scripts/bench-links --help", allow_abbrev=False)
+    parser = argparse.ArgumentParser(prog="scripts/bench/links", usage="see scripts/bench/links --help", allow_abbrev=False)
     parser.add_argument("--binary", type=os.path.abspath, required=True)
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
     parser.add_argument("--links", nargs="+", type=parse_link, default=list(LINKS.values()))

@@ -1,7 +1,7 @@
 # Defines a region that can be added to the running cluster of docker-compose.yml. See
 # docs/operations/containers.md.
 #
-#   scripts/secrets --regions deploy/regions/fourth-region.toml
+#   scripts/release/secrets --regions deploy/regions/fourth-region.toml
 #   docker-compose -f docker-compose.yml -f deploy/compose/fourth-region.yml up -d sa-east-1
 #   docker-compose exec -T us-east-1 atoll region add sa-east --from /etc/atoll/fourth-region.toml
 services:

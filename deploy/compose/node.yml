@@ -2,7 +2,7 @@
 services:
   node:
     image: ${ATOLL_IMAGE:-atoll:local}
-    # Used only if the image is missing. Unlike scripts/image, this build needs a registry.
+    # Used only if the image is missing. Unlike scripts/release/image, this build needs a registry.
     build:
       context: ../..
       dockerfile: deploy/Dockerfile

@@ -1,4 +1,4 @@
-# Tests of alerts.yml, run by scripts/test-compose: promtool test rules alerts_test.yml
+# Tests of alerts.yml, run by scripts/ci/test-compose: promtool test rules alerts_test.yml
 rule_files: [alerts.yml]
 evaluation_interval: 5s
 

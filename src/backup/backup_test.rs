@@ -1,4 +1,4 @@
-//! Backups of clusters of real nodes. `scripts/test-integrations` covers S3 targets and crashes.
+//! Backups of clusters of real nodes. `scripts/ci/test-integrations` covers S3 targets and crashes.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! Erasures in clusters of real nodes. `tests/black_box/security/erasure.rs` checks the files on disk.
+//! Erasures in clusters of real nodes. `tests/black_box/security/erasure.rs` checks the files on
+//! disk.
 
 use std::ops::ControlFlow;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Deliveries to a webhook. `scripts/test-integrations` covers NATS, Kafka and signatures.
+//! Deliveries to a webhook. `scripts/ci/test-integrations` covers NATS, Kafka and signatures.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

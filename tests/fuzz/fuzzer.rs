@@ -1,4 +1,4 @@
-//! The libFuzzer binary for all targets, which `scripts/fuzz` builds and runs.
+//! The libFuzzer binary for all targets, which `scripts/ci/fuzz` builds and runs.
 //!
 //! `ATOLL_FUZZ_TARGET` selects the target. If `ATOLL_FUZZ_LAST_INPUT` names a file, each input is
 //! written to that file before it runs. Without a sanitizer, libFuzzer itself cannot save an input

@@ -1,7 +1,7 @@
 //! Replays the fuzz corpus and checks that it matches the current encodings.
 //!
 //! A target must terminate without panicking, use memory and steps in proportion to its input, and
-//! uphold the properties in its doc comment. `scripts/fuzz` searches for new failures by running
+//! uphold the properties in its doc comment. `scripts/ci/fuzz` searches for new failures by running
 //! the same targets in `fuzzer.rs`. See docs/internals/testing.md for how to investigate a failure.
 #![allow(
     clippy::unwrap_used,
@@ -77,13 +77,13 @@ fn corpus_matches_current_encoding() {
         let stored = std::fs::read(corpus::root().join(target).join(&name)).unwrap_or_default();
         assert!(
             stored == bytes,
-            "{target}/{name} differs: run scripts/fuzz --write-corpus if the change is intended"
+            "{target}/{name} differs: run scripts/ci/fuzz --write-corpus if the change is intended"
         );
     }
 }
 
 #[test]
-#[ignore = "writes the corpus: scripts/fuzz --write-corpus"]
+#[ignore = "writes the corpus: scripts/ci/fuzz --write-corpus"]
 fn write_corpus() {
     for (target, name, bytes) in seeds::all() {
         corpus::write(target, &name, &bytes);

@@ -1,4 +1,4 @@
-"""Runs the cases described in `scripts/test-integrations --help`."""
+"""Runs the cases described in `scripts/ci/test-integrations --help`."""
 
 import argparse
 import sys
@@ -82,10 +82,10 @@ CASES = {
     "placement-hubs": placement.hubs,
 }
 
-# Exit status that scripts/lib.sh reports as a skipped step.
+# Exit status that scripts/lib/common.sh reports as a skipped step.
 SKIPPED = 75
 
-parser = argparse.ArgumentParser(prog="scripts/test-integrations")
+parser = argparse.ArgumentParser(prog="scripts/ci/test-integrations")
 parser.add_argument("--atoll", required=True)
 parser.add_argument("--previous")
 parser.add_argument("--outage", type=int, required=True)

@@ -1,9 +1,9 @@
-# Follows docs/operations/installation.md inside the container of scripts/test-package. The argument
+# Follows docs/operations/installation.md inside the container of scripts/ci/test-package. The argument
 # is first_boot or second_boot.
 # shellcheck shell=bash
 set -Eeuo pipefail
 trap 'echo "lifecycle.sh:$LINENO: failed: $BASH_COMMAND" >&2' ERR
-[ "${container:-}" = docker ] || { echo "run this test through scripts/test-package" >&2; exit 2; }
+[ "${container:-}" = docker ] || { echo "run this test through scripts/ci/test-package" >&2; exit 2; }
 export DEBIAN_FRONTEND=noninteractive
 set +h # the path of the binary changes
 

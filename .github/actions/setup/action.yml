@@ -20,7 +20,7 @@ runs:
         rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
         rustup default "$version"
         echo "CARGO_TARGET_DIR=$GITHUB_WORKSPACE/target" >>"$GITHUB_ENV"
-        . scripts/lib.sh
+        . scripts/lib/common.sh
         echo "rocksdb-dir=$rocksdb_static_dir" >>"$GITHUB_OUTPUT"
         echo "rocksdb-key=rocksdb-$rocksdb_version-$ImageOS-$RUNNER_ARCH" >>"$GITHUB_OUTPUT"
 
@@ -43,9 +43,9 @@ runs:
       id: rocksdb
       with:
         path: ${{ steps.environment.outputs.rocksdb-dir }}
-        key: ${{ steps.environment.outputs.rocksdb-key }}-${{ hashFiles('scripts/rocksdb') }}
+        key: ${{ steps.environment.outputs.rocksdb-key }}-${{ hashFiles('scripts/lib/rocksdb') }}
     - shell: bash
-      run: . scripts/lib.sh && use_static_rocksdb && scripts/setup
+      run: . scripts/lib/common.sh && use_static_rocksdb && scripts/setup
     - uses: actions/cache/save@v4
       if: steps.rocksdb.outputs.cache-hit != 'true'
       with:

@@ -1,7 +1,7 @@
 # See docs/operations/kubernetes.md. values.schema.json rejects unknown keys.
 
 image:
-  # There is no public image. Build with scripts/image or deploy/Dockerfile and push to your
+  # There is no public image. Build with scripts/release/image or deploy/Dockerfile and push to your
   # registry.
   repository: atoll
   # Default: the chart's appVersion.

@@ -56,7 +56,7 @@ class Cluster:
         regions = os.path.join(self.directory, "regions.toml")
         with open(regions, "w", encoding="utf-8") as file:
             file.write(self.of_kind("ConfigMap")[0]["data"]["regions.toml"])
-        subprocess.run(["scripts/secrets", "--regions", regions, secrets], env={**os.environ, "ATOLL_IMAGE": image}, check=True)
+        subprocess.run(["scripts/release/secrets", "--regions", regions, secrets], env={**os.environ, "ATOLL_IMAGE": image}, check=True)
         for name, key in (("https.pem", "tls.crt"), ("https.key", "tls.key"), ("ca.pem", "ca.crt")):
             shutil.copy(os.path.join(secrets, name), os.path.join(secrets, key))
         return secrets

@@ -19,7 +19,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 enum Command {
     /// Corrupt registers in the data directory of a stopped node
     Damage(damage::DamageArgs),
-    /// Measure a machine baseline for `scripts/bench`, and print the result as JSON
+    /// Measure a machine baseline for `scripts/bench/run`, and print the result as JSON
     #[command(subcommand)]
     Floor(floor::Floor),
 }

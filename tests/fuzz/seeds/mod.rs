@@ -1,6 +1,6 @@
 //! Generates the corpus by encoding real values.
 //!
-//! `scripts/fuzz --write-corpus` writes the files, and a test checks that they are current.
+//! `scripts/ci/fuzz --write-corpus` writes the files, and a test checks that they are current.
 //! Otherwise, an encoding change would silently turn the corpus into rejected inputs.
 
 mod binary;

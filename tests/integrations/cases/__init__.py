@@ -1,1 +1,1 @@
-"""The cases of scripts/test-integrations, grouped by feature."""
+"""The cases of scripts/ci/test-integrations, grouped by feature."""

@@ -1,4 +1,4 @@
-"""Runs the drills described in `scripts/drill-objects --help` and prints one result line each."""
+"""Runs the drills described in `scripts/ci/drill-objects --help` and prints one result line each."""
 
 import argparse
 import sys
@@ -20,7 +20,7 @@ DRILLS = {
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="scripts/drill-objects")
+    parser = argparse.ArgumentParser(prog="scripts/ci/drill-objects")
     parser.add_argument("--atoll", required=True)
     parser.add_argument("--nodes", type=int, choices=(1, 3), required=True)
     parser.add_argument("--kills", type=int, required=True)

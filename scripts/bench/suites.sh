@@ -1,4 +1,4 @@
-# Benchmark suites, sourced by scripts/bench. Each suite starts its servers and adds rows to the
+# Benchmark suites, sourced by scripts/bench/run. Each suite starts its servers and adds rows to the
 # results table.
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # the caller sets the sizes, work_dir and the binary

@@ -2,7 +2,10 @@
 # Changes the working directory to the project root.
 # shellcheck shell=bash
 
-root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+# Path of the calling script, relative to the project root.
+script_name=$(cd -- "$(dirname -- "$0")" && pwd)/${0##*/}
+script_name=${script_name#"$root"/}
 cd "$root"
 
 # Use a default rustup installation even if it is not on PATH.
@@ -31,8 +34,8 @@ use_ccache() {
 }
 use_ccache
 
-# On Linux, link the library that scripts/rocksdb provides unless ROCKSDB_LIB_DIR is already set. On
-# other systems, Cargo compiles RocksDB.
+# On Linux, link the library that scripts/lib/rocksdb provides unless ROCKSDB_LIB_DIR is already
+# set. On other systems, Cargo compiles RocksDB.
 rocksdb_version=$(sed -n '/^name = "librocksdb-sys"/ { n; s/.*"\(.*\)"/\1/p }' Cargo.lock)
 rocksdb_static_dir=${XDG_CACHE_HOME:-$HOME/.cache}/atoll/rocksdb-$rocksdb_version
 rocksdb_development_dir=$rocksdb_static_dir-development
@@ -95,7 +98,7 @@ llvm_tool() {
     { apt-get update && apt-get install -y --no-install-recommends "$2"; } >/dev/null 2>&1 || true
   fi
   if ! found=$(command -v "$1-19" || command -v "$1"); then
-    echo "scripts/$(basename "$0"): $1 is missing (Debian: apt-get install $2)" >&2
+    echo "$script_name: $1 is missing (Debian: apt-get install $2)" >&2
     return 1
   fi
   realpath "$found"
@@ -103,7 +106,7 @@ llvm_tool() {
 
 # Prints the calling script's header comment as its help text.
 print_help() {
-  sed -n '2,/^[^#]/{/^#/!d; s/^# \{0,1\}//; p}' "$root/scripts/$(basename "$0")"
+  sed -n '2,/^[^#]/{/^#/!d; s/^# \{0,1\}//; p}' "$root/$script_name"
 }
 
 # step NAME COMMAND...: runs the command, prints its duration and records the outcome for end_steps.
@@ -135,6 +138,6 @@ end_steps() {
     outcome="ok, ${#skipped_steps[@]} skipped"
   done
   for name in "${failed_steps[@]}"; do printf 'failed: %s\n' "$name"; outcome=FAILED; done
-  printf 'scripts/%s: %s (%d s)\n' "$(basename "$0")" "$outcome" "$SECONDS"
+  printf '%s: %s (%d s)\n' "$script_name" "$outcome" "$SECONDS"
   [ "$outcome" != FAILED ]
 }

@@ -1,4 +1,4 @@
-# The `objects` (S3) suite of scripts/bench. Sourced after bench.sh.
+# The `objects` (S3) suite of scripts/bench/run. Sourced after suites.sh.
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # the caller sets the sizes, work_dir and the binary
 

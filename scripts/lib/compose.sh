@@ -1,5 +1,5 @@
-# Helpers for scripts/test-compose and scripts/drill: an isolated docker-compose.yml cluster, fault
-# injection, and clients that record every response. Source this file after lib.sh.
+# Helpers for scripts/ci/test-compose and scripts/ci/drill: an isolated docker-compose.yml cluster,
+# fault injection, and clients that record every response. Source this file after common.sh.
 # shellcheck shell=bash
 
 regions=(us-east eu-west ap-south)
@@ -187,11 +187,11 @@ prepare_cluster() {
   export ATOLL_SECRETS=${ATOLL_SECRETS:-$scratch/secrets}
   local regions_file=deploy/regions/one-node.toml
   [ "$nodes" -eq 1 ] || regions_file=deploy/regions/three-nodes.toml
-  scripts/secrets --regions $regions_file "$ATOLL_SECRETS"
+  scripts/release/secrets --regions $regions_file "$ATOLL_SECRETS"
 }
 
 ensure_image() { # NAME IMAGE
-  docker image inspect "$2" >/dev/null 2>&1 || scripts/image --only "$1"
+  docker image inspect "$2" >/dev/null 2>&1 || scripts/release/image --only "$1"
 }
 
 # Starts the cluster, waits until every region receives traffic, and logs in.

@@ -1,6 +1,6 @@
-# Training workload, sourced by scripts/pgo and scripts/bolt. Sends every type of request to a
-# one-node region and a three-node region, including authenticated HTTPS requests. Uses ports from
-# 18700 up.
+# Training workload, sourced by scripts/release/pgo and scripts/release/bolt. Sends every type of
+# request to a one-node region and a three-node region, including authenticated HTTPS requests. Uses
+# ports from 18700 up.
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # the caller sets `binary`, which is used as the client
 
@@ -15,7 +15,7 @@ try() {
   shift
   if ! "$@" >"$work_dir/step.log" 2>&1; then
     tail -n 10 "$work_dir"/*.log >&2
-    echo "scripts/$(basename "$0"): $message" >&2
+    echo "$script_name: $message" >&2
     exit 1
   fi
 }
